@@ -67,7 +67,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .env_remove("RUSTFLAGS")
         .status()?;
     if !status.success() {
-        return Err("building the hello image's program failed".into());
+        return Err("failed to build the binary of the hello image".into());
     }
     Ok(())
 }

@@ -62,7 +62,7 @@ part 'unit and property tests' scripts/programs.sh 3 kept --exclude e2e --exclud
 begin simulation scripts/simulate.sh "$mode"
 part 'Envoy parity' cargo test --locked --release --workspace --test oracle --no-fail-fast -- --nocapture
 part 'simulation' finished simulation
-part 'end to end' scripts/programs.sh 3 'e2e_figures|e2e_upgrade' --test 'e2e_*' -- --test-threads=1 --nocapture
+part 'end to end' scripts/programs.sh 3 'e2e_resource_budgets|e2e_upgrade' --test 'e2e_*' -- --test-threads=1 --nocapture
 if [ "$mode" = long ]; then
   part 'end to end, long' cargo test --locked --release --workspace --test 'e2e_*' --no-fail-fast -- --test-threads=1 --nocapture --ignored
   part 'installed by cargo' scripts/installed.sh

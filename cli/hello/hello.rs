@@ -59,7 +59,7 @@ const UNKNOWN: &str = "unknown";
 
 fn main() {
     if let Err(error) = graceful_shutdown::install() {
-        eprintln!("hello: SIGTERM cannot be waited for: {error}");
+        eprintln!("hello: failed to install the SIGTERM handler: {error}");
         std::process::exit(1);
     }
     let host = || {
@@ -85,7 +85,7 @@ fn main() {
     let listener = match listener {
         Ok(listener) => listener,
         Err(error) => {
-            eprintln!("hello: cannot listen on port {port}: {error}");
+            eprintln!("hello: failed to listen on port {port}: {error}");
             std::process::exit(1);
         }
     };

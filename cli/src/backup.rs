@@ -24,6 +24,7 @@ pub struct Options {
 enum Command {
     /// Write everything that the cluster has stored into a new file: Secrets, too
     Save {
+        /// File to write; must not exist
         file: PathBuf,
         /// Leave out the key that opens the Secrets in it, which `trireme secrets key` prints
         #[arg(long)]
@@ -32,9 +33,13 @@ enum Command {
         place: ClusterFlags,
     },
     /// Read a backup from end to end, and say what it is of
-    Verify { file: PathBuf },
+    Verify {
+        /// Backup file to check
+        file: PathBuf,
+    },
     /// Make the first server of a new cluster that begins with a backup's state
     Restore {
+        /// Backup file to restore
         file: PathBuf,
         /// The new server's data directory; absent or empty
         #[arg(long, default_value = "/var/lib/trireme/server")]
@@ -45,6 +50,7 @@ enum Command {
         /// The address that other machines reach it at
         #[arg(long)]
         address: IpAddr,
+        /// Port for the Kubernetes and gRPC APIs
         #[arg(long, default_value_t = 6443)]
         api_port: u16,
         /// For Raft between servers
@@ -64,7 +70,7 @@ pub async fn run(options: Options) -> Result<()> {
             place,
         } => save(&file, without_key, &place).await,
         Command::Verify { file } => {
-            println!("{} is whole: {}", file.display(), read(&file)?);
+            println!("{} is valid: {}", file.display(), read(&file)?);
             Ok(())
         }
         Command::Restore {
@@ -88,8 +94,9 @@ pub async fn run(options: Options) -> Result<()> {
             })?;
             let data = data.display();
             println!(
-                "{} is a server of a new cluster: {}\nStart it with `trireme server --data {data}`. `trireme token --data {data}` \
-                 prints what other servers and the nodes join with, each with an empty data directory.",
+                "restored {} as the first server of a new cluster: {}\nStart it with `trireme server --data \
+                 {data}`. Other servers and nodes join with an empty data directory and the token that `trireme \
+                 token --data {data}` prints.",
                 data,
                 describe(&header)
             );
@@ -100,7 +107,10 @@ pub async fn run(options: Options) -> Result<()> {
 
 async fn save(file: &Path, without_key: bool, place: &ClusterFlags) -> Result<()> {
     if file.exists() {
-        bail!("{} exists; a backup gets a file of its own", file.display());
+        bail!(
+            "{} already exists; choose a new file name for the backup",
+            file.display()
+        );
     }
     let mut parts = place
         .client()?
@@ -108,9 +118,7 @@ async fn save(file: &Path, without_key: bool, place: &ClusterFlags) -> Result<()
         .await
         .map_err(|error| match error {
             Error::Protocol { code, .. } if code as i32 == UNIMPLEMENTED => {
-                anyhow!(
-                    "the server that was asked runs a release without backups; upgrade it first"
-                )
+                anyhow!("the server runs a release that does not support backups; upgrade it first")
             }
             other => other.into(),
         })?;
@@ -125,7 +133,7 @@ async fn save(file: &Path, without_key: bool, place: &ClusterFlags) -> Result<()
         })
     });
     let written = writing.await?;
-    written.with_context(|| format!("writing {}", file.display()))?;
+    written.with_context(|| format!("failed to write {}", file.display()))?;
     match read(file) {
         Ok(description) => {
             println!("{}: {description}", file.display());
@@ -154,7 +162,7 @@ fn read(file: &Path) -> Result<String> {
         }
         Ok(format!("{description}; {records} records in {size}"))
     };
-    read().with_context(|| format!("reading {}", file.display()))
+    read().with_context(|| format!("failed to read {}", file.display()))
 }
 
 fn describe(header: &Header) -> String {

@@ -60,7 +60,7 @@ fn member_tracker(configured: &[String], state_file: Option<PathBuf>) -> Result<
 pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
     let listener = TcpListener::bind(options.listen)
         .await
-        .with_context(|| format!("listening at {}", options.listen))?;
+        .with_context(|| format!("failed to listen on {}", options.listen))?;
     let configured: Vec<String> = options.servers.iter().map(ToString::to_string).collect();
     tracing::info!(listen = %options.listen, servers = %configured.join(","), "balancing");
     let tracker = member_tracker(&configured, options.state_file)?;
@@ -84,14 +84,14 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
     loop {
         while relays.try_join_next().is_some() {}
         let permit = tokio::select! {
-            permit = permits.clone().acquire_owned() => permit.context("the places are never closed")?,
+            permit = permits.clone().acquire_owned() => permit.context("the connection semaphore was closed")?,
             () = shutdown.cancelled() => break,
         };
         let client = tokio::select! {
             accepted = listener.accept() => match accepted {
                 Ok((client, _)) => client,
                 Err(error) => {
-                    tracing::warn!(%error, "accepting");
+                    tracing::warn!(%error, "failed to accept a connection");
                     tokio::time::sleep(ACCEPT_BACKOFF).await;
                     continue;
                 }
@@ -147,7 +147,7 @@ async fn relay(
         }
         return;
     }
-    tracing::warn!("no server accepts connections");
+    tracing::warn!("failed to connect to any server");
 }
 
 #[cfg(test)]
@@ -214,7 +214,7 @@ mod tests {
         assert_eq!(
             client.read(&mut [0]).await?,
             0,
-            "cut, so that it comes again"
+            "the connection should be closed so that the client reconnects"
         );
         let _client = connect().await?;
         healthy.accept().await?;

@@ -20,6 +20,7 @@ pub struct Options {
     /// Data directory of a server, of a node, or of `trireme up`
     #[arg(long, global = true, default_value = "/var/lib/trireme/server")]
     data: PathBuf,
+    /// Output format
     #[arg(long, short, value_enum, default_value_t = Format::Text)]
     output: Format,
 }
@@ -46,7 +47,7 @@ pub async fn run(options: Options) -> Result<()> {
     }
     if rows.is_empty() {
         bail!(
-            "{} holds no certificates: name a server's or node's directory with --data",
+            "no certificates found in {}; set --data to the data directory of a server or node",
             options.data.display()
         );
     }

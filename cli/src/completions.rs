@@ -31,5 +31,5 @@ pub fn write_manual_pages(options: &Manual, program: clap::Command) -> Result<()
         std::fs::create_dir_all(directory)?;
         clap_mangen::generate_to(program, directory)
     };
-    write().with_context(|| format!("writing manual pages to {}", directory.display()))
+    write().with_context(|| format!("failed to write manual pages to {}", directory.display()))
 }

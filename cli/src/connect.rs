@@ -136,7 +136,7 @@ fn connect_to_directory(data: &Path, context: Option<&str>) -> Result<Connection
     let config = Kubeconfig::load(&file).with_context(|| {
         let data = data.display();
         format!(
-            "failed to open the cluster in {data} (is it running? `trireme up` starts one; as root)"
+            "failed to open the cluster in {data} (check that it is running, or start one as root with `trireme up`)"
         )
     })?;
     let generated = Some(KUBECONFIG_CONTEXT).filter(|name| config.has_context(name));

@@ -70,8 +70,8 @@ pub async fn run(options: Options) -> Result<()> {
     });
     let port = options.port.unwrap_or(0);
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
-    let listener =
-        listener.with_context(|| format!("listening at port {port} (choose another by --port)"))?;
+    let listener = listener
+        .with_context(|| format!("failed to listen on port {port} (choose another with --port)"))?;
     let address = listener.local_addr()?;
     println!(
         "http://{address}{}#token={}",
@@ -79,12 +79,16 @@ pub async fn run(options: Options) -> Result<()> {
         relay.secret
     );
     eprintln!(
-        "Open this link in a browser. Who has it on this machine has your rights, until Ctrl-C."
+        "Open this link in a browser. Any user of this machine who has the link gets your permissions. Press \
+         Ctrl-C to stop."
     );
     let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     loop {
         let slot = slots.clone().acquire_owned().await?;
-        let (stream, _) = listener.accept().await.context("accepting a connection")?;
+        let (stream, _) = listener
+            .accept()
+            .await
+            .context("failed to accept a connection")?;
         stream.set_nodelay(true).ok();
         let relay = relay.clone();
         let service = hyper::service::service_fn(move |request| relay.clone().handle(request));
@@ -95,7 +99,7 @@ pub async fn run(options: Options) -> Result<()> {
         tokio::spawn(async move {
             let _slot = slot;
             if let Err(error) = connection.await {
-                tracing::debug!(%error, "a browser's connection");
+                tracing::debug!(%error, "browser connection failed");
             }
         });
     }
@@ -199,10 +203,10 @@ impl Relay {
                     return Ok(sender);
                 }
                 Ok(Err(error)) => failures.push(format!("{address}: {error}")),
-                Err(_) => failures.push(format!("{address}: no answer")),
+                Err(_) => failures.push(format!("{address}: connection timed out")),
             }
         }
-        anyhow::bail!("no server answers ({})", failures.join("; "))
+        anyhow::bail!("failed to connect to any server ({})", failures.join("; "))
     }
 
     async fn connect(&self, address: &str) -> Result<SendRequest<Incoming>> {

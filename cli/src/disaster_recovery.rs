@@ -31,24 +31,24 @@ pub fn run(options: &Options) -> Result<()> {
     let unapplied = match found.unapplied {
         0 => String::new(),
         entries => {
-            format!(", and {entries} log entries behind it that may never have been acknowledged")
+            format!(", plus {entries} later log entries that may never have been acknowledged")
         }
     };
     println!(
-        "{} (of {}) has everything up to revision {}{unapplied}",
+        "{} (members: {}) has everything up to revision {}{unapplied}",
         identity.name,
         members.join(", "),
         found.revision,
     );
     if options.force_new_cluster {
         println!(
-            "It is the only server of its cluster now: start it as before. The others enter again with empty data directories \
-             and --join; `trireme token --data {data}` prints the token."
+            "It is now the only server of its cluster: start it as before. Rejoin the other servers with empty \
+             data directories and --join; `trireme token --data {data}` prints the token."
         );
     } else {
         println!(
-            "Nothing was changed. Where no majority of the servers can ever come back, take the one with the highest revision, \
-             keep a copy of its data directory, and run: trireme recover --data {data} --force-new-cluster"
+            "Nothing was changed. If quorum can never be restored, choose the server with the highest revision, \
+             back up its data directory, and run: trireme recover --data {data} --force-new-cluster"
         );
     }
     Ok(())

@@ -29,18 +29,18 @@ pub struct Options {
 
 pub fn run(options: Options) -> Result<()> {
     if !nix::unistd::geteuid().is_root() {
-        bail!("removing network namespaces and mounts needs root: sudo trireme down");
+        bail!("removing network namespaces and mounts requires root: run `sudo trireme down`");
     }
     let data = real_path(&options.data)?;
     if load_state(&data)?.is_none() {
         let reason = match data.exists() {
-            true => "it holds no up.json",
+            true => "it contains no up.json",
             false => "it does not exist",
         };
-        println!("nothing runs in {}: {reason}", data.display());
+        println!("no cluster is running in {}: {reason}", data.display());
         for other in record::all() {
             let other = other.data.display();
-            println!("a cluster runs in {other}: `trireme down --data {other}` ends it");
+            println!("a cluster is running in {other}: stop it with `trireme down --data {other}`");
         }
         return Ok(());
     }
@@ -64,8 +64,8 @@ fn load_state(data: &Path) -> Result<Option<State>> {
 
 /// The directory without links on the way to it, as `up` wrote it down, though it may be gone.
 fn real_path(data: &Path) -> Result<PathBuf> {
-    let absolute =
-        std::path::absolute(data).with_context(|| format!("finding {}", data.display()))?;
+    let absolute = std::path::absolute(data)
+        .with_context(|| format!("failed to resolve {}", data.display()))?;
     for ancestor in absolute.ancestors() {
         if let (Ok(real), Ok(rest)) = (ancestor.canonicalize(), absolute.strip_prefix(ancestor)) {
             return Ok(real.components().chain(rest.components()).collect());
@@ -137,7 +137,9 @@ fn is_copy(state: &State, data: &Path) -> bool {
 pub fn check_new_cluster(data: &Path) -> Result<bool> {
     let mut has_state = false;
     let mut foreign = None;
-    for entry in std::fs::read_dir(data).with_context(|| format!("listing {}", data.display()))? {
+    for entry in
+        std::fs::read_dir(data).with_context(|| format!("failed to list {}", data.display()))?
+    {
         let path = entry?.path();
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let number = name.strip_prefix("server-").or(name.strip_prefix("node-"));
@@ -179,7 +181,7 @@ fn stop_machines(state: &State) -> Result<()> {
     for node in state.nodes() {
         trireme_container::Cgroup::new(cgroup_root(state, &node.name))
             .remove()
-            .with_context(|| format!("removing the cgroups of {}", node.name))?;
+            .with_context(|| format!("failed to remove the cgroups of {}", node.name))?;
     }
     Ok(())
 }
@@ -252,7 +254,7 @@ pub fn unmount(directory: &Path) -> Result<()> {
     let left = mounts_in(directory)?;
     if let Some(point) = left.first() {
         bail!(
-            "{} mounts are left below {}, among them {}; is something using them?",
+            "failed to remove {} mounts below {}, including {}; check whether a process is using them",
             left.len(),
             directory.display(),
             point.display()
@@ -266,11 +268,12 @@ pub fn unshare(data: &Path) -> Result<()> {
     if mounts_in(data)?.iter().any(|point| point != data) {
         return Ok(());
     }
-    trireme_container::unshare(data).with_context(|| format!("unmounting {}", data.display()))
+    trireme_container::unshare(data)
+        .with_context(|| format!("failed to unmount {}", data.display()))
 }
 
 fn mounts_in(directory: &Path) -> Result<Vec<PathBuf>> {
-    let mounts = trireme_container::mount_points().context("reading the mounts")?;
+    let mounts = trireme_container::mount_points().context("failed to read the mount table")?;
     let points = mounts.into_iter().map(|mount| mount.path);
     Ok(points.filter(|it| it.starts_with(directory)).collect())
 }
@@ -278,14 +281,14 @@ fn mounts_in(directory: &Path) -> Result<Vec<PathBuf>> {
 /// Deletes a directory tree if it exists, but nothing in a file system that is mounted there.
 pub fn remove_tree(directory: &Path) -> Result<()> {
     let removed = trireme_container::remove_tree(directory);
-    removed.with_context(|| format!("removing {}", directory.display()))
+    removed.with_context(|| format!("failed to remove {}", directory.display()))
 }
 
 /// Deletes a file if it exists.
 pub fn remove_file(path: &Path) -> Result<()> {
     match std::fs::remove_file(path) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            Err(error).context(format!("removing {}", path.display()))
+            Err(error).context(format!("failed to remove {}", path.display()))
         }
         _ => Ok(()),
     }

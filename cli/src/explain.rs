@@ -33,6 +33,7 @@ pub struct Options {
     /// Where the pods of these manifests would go, without making any; - is standard input
     #[arg(long, value_name = "FILE")]
     what_if: Option<PathBuf>,
+    /// Output format
     #[arg(long, short, value_enum, default_value_t = Format::Text)]
     output: Format,
     #[command(subcommand)]
@@ -62,6 +63,6 @@ pub async fn run(options: Options) -> Result<()> {
         .split_once('/')
         .filter(|(kind, name)| ["pod", "pods", "po"].contains(kind) && !name.is_empty())
         .map(|(_, name)| name)
-        .with_context(|| format!("{subject:?} is neither pod/NAME nor `route`"))?;
+        .with_context(|| format!("invalid argument {subject:?}: expected pod/NAME or `route`"))?;
     pod::run(&connection.client()?, namespace, name, output).await
 }

@@ -34,11 +34,13 @@ enum Command {
     Build(build::Options),
     /// Give images to the registries that their names say
     Push {
+        /// Image names, as NAME[:TAG]
         #[arg(required = true, value_name = "NAME")]
         names: Vec<String>,
     },
     /// Fetch images from their registries
     Pull {
+        /// Image names, as NAME[:TAG]
         #[arg(required = true, value_name = "NAME")]
         names: Vec<String>,
     },
@@ -52,6 +54,7 @@ enum Command {
     },
     /// Write images into an archive that `docker load` and others take
     Export {
+        /// Image names, as NAME[:TAG]
         #[arg(required = true, value_name = "NAME")]
         names: Vec<String>,
         /// Where to; the standard output where not given
@@ -62,6 +65,7 @@ enum Command {
     List(list::Options),
     /// Forget images; `prune` frees their room
     Rm {
+        /// Image names, as NAME[:TAG]
         #[arg(required = true, value_name = "NAME")]
         names: Vec<String>,
         /// Also those that containers use
@@ -78,7 +82,9 @@ enum Command {
 
 pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
     if !nix::unistd::geteuid().is_root() {
-        bail!("an image's files belong to many users, which needs root: sudo trireme image");
+        bail!(
+            "managing images requires root, because their files belong to many users: run `sudo trireme image`"
+        );
     }
     let stores = LocalStores::find(&options.home).await?;
     if let Command::Build(options) = options.command {
@@ -86,7 +92,7 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
     }
     tokio::select! {
         result = execute(options.command, &stores) => result,
-        () = shutdown.cancelled() => bail!("interrupted; the same command goes on from here"),
+        () = shutdown.cancelled() => bail!("interrupted; run the same command again to resume"),
     }
 }
 
@@ -96,7 +102,7 @@ async fn execute(command: Command, stores: &LocalStores) -> Result<()> {
         Command::Push { names } => {
             for name in names {
                 let digest = stores.store.push(&name, &PullSecrets::none()).await?;
-                println!("{name} is pushed: {digest}");
+                println!("pushed {name}: {digest}");
             }
             Ok(())
         }
@@ -148,7 +154,7 @@ fn export(store: &ImageStore, names: &[String], output: Option<&Path>) -> Result
     let Some(path) = output.filter(|path| *path != Path::new("-")) else {
         let output = std::io::stdout().lock();
         if output.is_terminal() {
-            bail!("an archive is nothing to look at: -o FILE, or `> FILE`");
+            bail!("cannot write an archive to a terminal: use -o FILE or `> FILE`");
         }
         return Ok(store.export(names, output)?);
     };
@@ -160,7 +166,7 @@ fn export(store: &ImageStore, names: &[String], output: Option<&Path>) -> Result
             .and_then(|file| export_to(store, names, file)),
         _ => trireme_atomic_file::replace_with(path, |file| export_to(store, names, file)),
     };
-    written.with_context(|| format!("writing {}", path.display()))
+    written.with_context(|| format!("failed to write {}", path.display()))
 }
 
 fn export_to(store: &ImageStore, names: &[String], target: impl Write) -> std::io::Result<()> {
@@ -171,10 +177,10 @@ fn export_to(store: &ImageStore, names: &[String], target: impl Write) -> std::i
 fn remove(stores: &LocalStores, names: &[String], force: bool) -> Result<()> {
     for name in names {
         if store::is_builtin(name) {
-            bail!("{name} comes with the program, and with every start of a node");
+            bail!("cannot remove {name}: it is built in, and nodes restore it on every start");
         }
         if let (Some(user), false) = (stores.user_of(name)?, force) {
-            bail!("{name} is used by {user}: delete that first, or add --force");
+            bail!("{name} is used by {user}: delete the pod first, or add --force");
         }
         let mut found = false;
         for store in stores.stores() {
@@ -184,9 +190,9 @@ fn remove(stores: &LocalStores, names: &[String], force: bool) -> Result<()> {
             }
         }
         if !found {
-            bail!("there is no image {name}: `trireme image list` shows what there is");
+            bail!("image {name} not found: `trireme image list` shows the available images");
         }
-        println!("{name} is removed; `trireme image prune` frees what only it needed");
+        println!("removed {name}; run `trireme image prune` to delete its unused layers");
     }
     Ok(())
 }
@@ -208,6 +214,6 @@ async fn prune(stores: &LocalStores, all: bool) -> Result<()> {
     for store in stores.stores() {
         freed += store.prune(&ids, &used.layers).await?;
     }
-    println!("{} are free again", format_megabytes(freed));
+    println!("freed {}", format_megabytes(freed));
     Ok(())
 }

@@ -57,7 +57,9 @@ pub struct Options {
 
 pub fn run(options: Options) -> Result<()> {
     if !nix::unistd::geteuid().is_root() {
-        bail!("ending containers and removing their network needs root: sudo trireme leave");
+        bail!(
+            "stopping containers and removing their network requires root: run `sudo trireme leave`"
+        );
     }
     let data = &options.data;
     let name = match data.join(IDENTITY).exists() {
@@ -66,9 +68,12 @@ pub fn run(options: Options) -> Result<()> {
     };
     if name.is_none() {
         match (volumes(data)?.is_empty(), options.delete_volumes) {
-            (true, _) => bail!("{} holds no node", data.display()),
+            (true, _) => bail!(
+                "{} contains no node; set --data to the node's data directory",
+                data.display()
+            ),
             (false, false) => bail!(
-                "{} holds no node, only the volume data of one that has left; --delete-volumes deletes it",
+                "{} contains no node, only the volume data of one that has left; add --delete-volumes to delete it",
                 data.display()
             ),
             (false, true) => {}
@@ -77,7 +82,9 @@ pub fn run(options: Options) -> Result<()> {
     let data = data.canonicalize()?;
     let Ok(_lock) = lock(&data) else {
         let node = name.map_or("a node".to_owned(), |name| format!("node {name}"));
-        bail!("{node} runs: stop it first, as by `systemctl disable --now trireme-node`");
+        bail!(
+            "{node} is still running: stop it first, for example with `systemctl disable --now trireme-node`"
+        );
     };
     if let Some(name) = name {
         let root = options.cgroup_root;
@@ -85,8 +92,8 @@ pub fn run(options: Options) -> Result<()> {
         trireme_network::teardown::clear(&data.join("netns"))?;
         remove_state(&data)?;
         println!(
-            "node {name} has left this machine: its containers, network, rules and credentials are removed; \
-             `kubectl delete node {name}` takes it out of the cluster"
+            "node {name} has left this machine: its containers, network, rules and credentials were removed; run \
+             `kubectl delete node {name}` to remove it from the cluster"
         );
     }
     if options.delete_volumes {
@@ -113,7 +120,9 @@ fn remove_containers(cgroup_root: &str) -> Result<()> {
     }
     let groups = trireme_container::Cgroup::new(cgroup_root.to_owned());
     groups.kill();
-    groups.remove().context("removing the cgroups")?;
+    groups
+        .remove()
+        .context("failed to remove the node's cgroups")?;
     remove_empty_parents();
     Ok(())
 }
@@ -158,7 +167,7 @@ fn entries(directory: &Path) -> Result<Vec<PathBuf>> {
     };
     let mut paths = match list() {
         Err(error) if matches!(error.kind(), NotFound | NotADirectory) => Vec::new(),
-        listed => listed.with_context(|| format!("listing {}", directory.display()))?,
+        listed => listed.with_context(|| format!("failed to list {}", directory.display()))?,
     };
     paths.sort();
     Ok(paths)

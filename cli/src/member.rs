@@ -18,6 +18,7 @@ pub struct Options {
 enum Command {
     /// Show the servers
     List {
+        /// Output format
         #[arg(long, short, value_enum, default_value_t = Format::Text)]
         output: Format,
     },
@@ -57,9 +58,9 @@ pub async fn run(options: Options) -> Result<()> {
             let (_, found) = members
                 .iter()
                 .find(|(_, member)| member.name == server || member.id.to_string() == server)
-                .with_context(|| format!("no server has the name or id {server:?}"))?;
+                .with_context(|| format!("no server has the name or ID {server:?}; `trireme member list` shows the servers"))?;
             if members.len() == 1 {
-                bail!("{server} is the only server; removing it would end the cluster");
+                bail!("cannot remove {server}: it is the only server in the cluster");
             }
             client.remove_server(found.id).await?;
             println!("server {} removed", found.name);

@@ -109,14 +109,14 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
             label
                 .split_once('=')
                 .map(|(key, value)| (key.to_owned(), value.to_owned()))
-                .with_context(|| format!("--label {label:?} is not KEY=VALUE"))
+                .with_context(|| format!("invalid --label {label:?}: expected KEY=VALUE"))
         })
         .collect::<Result<BTreeMap<_, _>>>()?;
     let missing = trireme_container::missing_controllers();
     if !missing.is_empty() {
         bail!(
-            "this machine has no control groups for containers: no mounted hierarchy has {}; mount cgroup v2 at \
-             /sys/fs/cgroup (systemd does so), and start again",
+            "cgroup controllers that containers require are not available: no mounted hierarchy has {}; mount \
+             cgroup v2 at /sys/fs/cgroup (as systemd does) and start the node again",
             missing.join(", ")
         );
     }
@@ -126,11 +126,16 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
     }
     let directory = Directory::open(&options.data)?;
     let Ok(_lock) = lock(&options.data) else {
-        bail!("another node runs with {}", options.data.display());
+        bail!(
+            "another node is already running with data directory {}",
+            options.data.display()
+        );
     };
     let known: Option<Joined> = directory
         .read("node.json")?
-        .map(|text| serde_json::from_str(&text).context("node.json in the data directory"))
+        .map(|text| {
+            serde_json::from_str(&text).context("failed to parse node.json in the data directory")
+        })
         .transpose()?;
     let joined = match known {
         Some(mut joined) => {
@@ -147,7 +152,8 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
             }
             if address.is_some_and(|it| it != joined.address) {
                 bail!(
-                    "{} belongs to node {:?} at {}, which its certificate names: join anew with another --data",
+                    "{} belongs to node {:?} at {}, and its certificate is only valid for that address: to change \
+                     the address, join again with another --data",
                     options.data.display(),
                     joined.name,
                     joined.address
@@ -165,14 +171,14 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
                 None => host_name()?,
             };
             let address = address.context(
-                "--address is needed: the address that other machines reach this one at",
+                "--address is required: the IP address at which other machines reach this node",
             )?;
             check_address(address)?;
             if options.join.is_empty() {
-                bail!("--join HOST:PORT is needed: any server of the cluster");
+                bail!("--join HOST:PORT is required: the address of any server of the cluster");
             }
             let token = read_token(options.token, options.token_file, false)?
-                .context("joining needs a token")?;
+                .context("a join token is required: set --token or --token-file")?;
             if let Err(error) = crate::image::share_with_node(&name, &options.data).await {
                 tracing::warn!(
                     error = format!("{error:#}"),
@@ -206,7 +212,7 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
     config.cluster_dns = joined
         .cluster_dns
         .parse()
-        .context("the cluster's DNS address")?;
+        .context("invalid cluster DNS address")?;
     config.cluster_domain = joined.cluster_domain;
     config.service_cidr = joined.service_cidr;
     config.cluster_cidr = joined.cluster_cidr;
@@ -224,22 +230,25 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
     }
     if let Some(root) = options.cgroup_root {
         if !root.starts_with('/') {
-            bail!("--cgroup-root {root:?} is not an absolute path below the cgroup file system");
+            bail!(
+                "invalid --cgroup-root {root:?}: it must be an absolute path within the cgroup filesystem"
+            );
         }
         config.cgroup_root = root;
     }
     config.builtin_images = vec![hello::image()?];
-    let executable = std::env::current_exe().context("this program's own path")?;
+    let executable =
+        std::env::current_exe().context("failed to get the path of the current executable")?;
     (config.shim_binary, config.shim_args) = shim::program(&executable);
     match trireme_node::proxy_image(&executable) {
         Ok(image) => config.builtin_images.push(image),
         // Everything but the mesh works without it.
-        Err(error) => tracing::error!(%error, "the proxy's image cannot be made"),
+        Err(error) => tracing::error!(%error, "failed to create the proxy image"),
     }
     config.ready = notify::ready();
     trireme_node::run(config, shutdown)
         .await
-        .context("node agent")
+        .context("the node agent failed")
 }
 
 /// Rewrites `node.json` whenever the members change, until the handle is dropped.
@@ -267,7 +276,9 @@ pub fn name_in(data: &std::path::Path) -> Result<Option<String>> {
     }
     let text = Directory::open(data)?.read("node.json")?;
     let joined: Option<Joined> = text
-        .map(|text| serde_json::from_str(&text).context("node.json in the data directory"))
+        .map(|text| {
+            serde_json::from_str(&text).context("failed to parse node.json in the data directory")
+        })
         .transpose()?;
     Ok(joined.map(|joined| joined.name))
 }
@@ -280,13 +291,16 @@ fn addresses(given: &[IpAddr]) -> Result<(Option<IpAddr>, Option<IpAddr>)> {
         [address, secondary] if address.is_ipv4() != secondary.is_ipv4() => {
             Ok((Some(*address), Some(*secondary)))
         }
-        _ => bail!("--address takes one address, behind which one of the other family may follow"),
+        _ => {
+            bail!("--address takes one address, optionally followed by one of the other IP family")
+        }
     }
 }
 
 /// Routes and services need an address that this machine has itself.
 fn check_address(address: IpAddr) -> Result<()> {
-    let interfaces = nix::ifaddrs::getifaddrs().context("listing this machine's addresses")?;
+    let interfaces =
+        nix::ifaddrs::getifaddrs().context("failed to list this machine's addresses")?;
     let own = interfaces.filter_map(|interface| match address {
         IpAddr::V4(_) => Some(interface.address?.as_sockaddr_in()?.ip().into()),
         IpAddr::V6(_) => {
@@ -301,7 +315,7 @@ fn check_address(address: IpAddr) -> Result<()> {
     }
     let own: Vec<String> = own.iter().map(IpAddr::to_string).collect();
     bail!(
-        "--address {address} is none of this machine's addresses ({})",
+        "--address {address} is not one of this machine's addresses ({})",
         own.join(", ")
     )
 }
@@ -332,12 +346,12 @@ async fn join(
                 if !error.is_transient() {
                     return Err(error.into());
                 }
-                tracing::warn!(%error, "not joined yet");
+                tracing::warn!(%error, "failed to join the cluster; retrying");
             }
         }
         tokio::select! {
             () = tokio::time::sleep(backoff) => {}
-            () = shutdown.cancelled() => bail!("stopped before it had joined"),
+            () = shutdown.cancelled() => bail!("stopped before joining the cluster"),
         }
         backoff = (backoff * 2).min(MAX_BACKOFF);
     };

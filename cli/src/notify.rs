@@ -17,7 +17,7 @@ pub fn ready() -> Arc<Notify> {
         tokio::spawn(async move {
             is_ready.notified().await;
             if let Err(error) = send_ready(&socket) {
-                tracing::warn!(%error, socket, "systemd was not told that this works");
+                tracing::warn!(%error, socket, "failed to send the readiness notification to systemd");
             }
         });
     }

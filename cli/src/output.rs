@@ -72,8 +72,10 @@ pub fn table(headings: &[&str], rows: &[Vec<String>]) -> String {
 /// What a command prints. Other programs rely on the names in the JSON.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum Format {
+    /// Human-readable text
     #[default]
     Text,
+    /// JSON, for scripts
     Json,
 }
 

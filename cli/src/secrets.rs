@@ -24,6 +24,7 @@ pub struct Options {
 enum Command {
     /// Show which key Secrets are encrypted by, and how many are not yet
     Status {
+        /// Output format
         #[arg(long, short, value_enum, default_value_t = Format::Text)]
         output: Format,
         #[command(flatten)]
@@ -67,7 +68,7 @@ pub async fn run(options: Options) -> Result<()> {
 fn key(data: &Path) -> Result<()> {
     if !data.join("server.json").exists() {
         bail!(
-            "{} holds no server: name a server's directory with --data",
+            "{} contains no server: set --data to a server's data directory",
             data.display()
         );
     }
@@ -99,9 +100,9 @@ async fn rotate(client: &Client) -> Result<()> {
 /// A server of the first release does not know what it is asked.
 fn explain_unimplemented(error: Error) -> anyhow::Error {
     match error {
-        Error::Protocol { code, .. } if code as i32 == crate::backup::UNIMPLEMENTED => anyhow!(
-            "the server that was asked runs a release that does not encrypt Secrets; upgrade it first"
-        ),
+        Error::Protocol { code, .. } if code as i32 == crate::backup::UNIMPLEMENTED => {
+            anyhow!("the server runs a release that does not encrypt Secrets; upgrade it first")
+        }
         other => other.into(),
     }
 }
@@ -117,16 +118,19 @@ fn describe(reply: &SecretsReply) -> String {
     } = reply;
     if *key == 0 {
         return format!(
-            "{secrets} Secrets, not encrypted: the servers begin when all of them run a release that can read it; see \
-             `trireme status`"
+            "{secrets} Secrets, not encrypted: encryption starts once all servers run a release that supports it; \
+             see `trireme status`"
         );
     }
     let encrypted = secrets - outdated;
     let mut text =
-        format!("{encrypted} of {secrets} Secrets are encrypted by key {key}, made at {made}");
+        format!("{encrypted} of {secrets} Secrets are encrypted by key {key}, created at {made}");
     if !old_keys.is_empty() {
         let old: Vec<String> = old_keys.iter().map(u32::to_string).collect();
-        text += &format!("; still needed for what was before: {}", old.join(", "));
+        text += &format!(
+            "; previous keys still needed for older data: {}",
+            old.join(", ")
+        );
     }
     text
 }
@@ -157,10 +161,10 @@ mod tests {
         reply.key = 3;
         reply.outdated = 2;
         reply.made = "2026-01-31T12:00:00Z".to_owned();
-        let text = "5 of 7 Secrets are encrypted by key 3, made at 2026-01-31T12:00:00Z";
+        let text = "5 of 7 Secrets are encrypted by key 3, created at 2026-01-31T12:00:00Z";
         assert_eq!(describe(&reply), text);
         reply.old_keys = vec![1, 2];
-        let text = format!("{text}; still needed for what was before: 1, 2");
+        let text = format!("{text}; previous keys still needed for older data: 1, 2");
         assert_eq!(describe(&reply), text);
     }
 }

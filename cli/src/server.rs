@@ -110,7 +110,7 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
         Start::Resume
     };
     if options.address.is_none() && !has_joined {
-        bail!("--address is needed: the address that other machines reach this one at");
+        bail!("--address is required: the IP address at which other machines reach this server");
     }
     if options.election_ms < 2 * options.heartbeat_ms {
         bail!(
@@ -162,12 +162,12 @@ pub fn server_address(text: &str) -> Result<String, String> {
         Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok_and(|it| it > 0) => {
             Ok(text.to_owned())
         }
-        _ => Err("it is not HOST:PORT".to_owned()),
+        _ => Err("expected HOST:PORT".to_owned()),
     }
 }
 
 pub fn host_name() -> Result<String> {
-    let name = nix::unistd::gethostname().context("reading this machine's host name")?;
+    let name = nix::unistd::gethostname().context("failed to get this machine's hostname")?;
     Ok(name.to_string_lossy().to_lowercase())
 }
 
@@ -183,12 +183,14 @@ pub fn read_token(
     let text = match (text, file) {
         (Some(text), _) => text,
         (None, Some(file)) => std::fs::read_to_string(&file)
-            .with_context(|| format!("reading the token from {}", file.display()))?,
+            .with_context(|| format!("failed to read the join token from {}", file.display()))?,
         (None, None) => {
-            bail!("joining needs --token or --token-file; `trireme token` on a server prints it")
+            bail!(
+                "joining requires --token or --token-file; `trireme token` on a server prints the token"
+            )
         }
     };
-    Ok(Some(text.parse().context("the token")?))
+    Ok(Some(text.parse().context("invalid join token")?))
 }
 
 #[cfg(test)]

@@ -22,11 +22,11 @@ use cluster_version::ClusterVersion;
 /// Over how long processor use is measured.
 const USAGE_WINDOW: Duration = Duration::from_secs(1);
 
-const NO_QUORUM: &str = "The majority is lost: nothing can be read or written until more servers answer. If they never will, \
-                           `trireme recover` goes on with one.";
+const NO_QUORUM: &str = "Quorum is lost: nothing can be read or written until more servers are reachable. If they are lost \
+     permanently, use `trireme recover` to continue with one server.";
 
-const NO_LEADER: &str = "No server leads: nothing can be read or written. What keeps each of them is said above; one whose disk is \
-                         full to the last byte cannot even vote.";
+const NO_LEADER: &str = "The cluster has no leader: nothing can be read or written. See the HEALTH column for each server's problem; a \
+     server whose disk is completely full cannot vote.";
 
 /// How long an election may take before it is said that nobody leads.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -35,6 +35,7 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct Options {
     #[command(flatten)]
     place: ClusterFlags,
+    /// Output format
     #[arg(long, short, value_enum, default_value_t = Format::Text)]
     output: Format,
 }
@@ -373,7 +374,9 @@ pub fn text(status: &Status) -> String {
     }
     let omitted = match status.forbidden.join(", ") {
         resources if resources.is_empty() => resources,
-        resources => format!("Not counted, because you may not list them: {resources}\n"),
+        resources => {
+            format!("Not counted, because you are not allowed to list them: {resources}\n")
+        }
     };
     format!(
         "{}\n{}\n{}\n{omitted}{}\n",

@@ -36,6 +36,7 @@ enum Command {
     },
     /// Show all tokens
     List {
+        /// Output format
         #[arg(long, short, value_enum, default_value_t = Format::Text)]
         output: Format,
     },
@@ -48,6 +49,7 @@ enum Command {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Role {
+    /// Only nodes may join
     Node,
     /// It gets the keys of the cluster's authority
     Server,
@@ -98,7 +100,7 @@ pub async fn run(options: Options) -> Result<()> {
                 .iter()
                 .any(|token| meta::name(token) == name)
             {
-                bail!("there is no token {name:?}; `trireme token list` shows them");
+                bail!("token {name:?} not found; `trireme token list` shows the tokens");
             }
             revoke(&client, &name).await?;
             println!("token {name} revoked");
@@ -111,8 +113,12 @@ fn print(data: PathBuf) -> Result<()> {
     let first = State::load(&data)?
         .and_then(|state| state.servers().next().map(|server| server.data.clone()));
     let path = first.unwrap_or(data).join("token");
-    let token = std::fs::read_to_string(&path)
-        .with_context(|| format!("reading {} (run it on a server, as root)", path.display()))?;
+    let token = std::fs::read_to_string(&path).with_context(|| {
+        format!(
+            "failed to read {} (run this command on a server, as root)",
+            path.display()
+        )
+    })?;
     println!("{}", token.trim());
     Ok(())
 }

@@ -75,7 +75,7 @@ impl fmt::Display for RequestError {
     fn fmt(&self, formatter: &mut fmt::Formatter) -> fmt::Result {
         match self {
             RequestError::NotSent(cause) => write!(formatter, "not sent: {cause}"),
-            RequestError::Unknown(cause) => write!(formatter, "no answer: {cause}"),
+            RequestError::Unknown(cause) => write!(formatter, "no response: {cause}"),
         }
     }
 }
@@ -140,7 +140,7 @@ impl Client {
             Some(connection) if !connection.is_closed() => connection,
             _ => tokio::time::timeout(REQUEST_TIMEOUT, self.connect())
                 .await
-                .map_err(|_| not_sent(&"connecting took too long"))?
+                .map_err(|_| not_sent(&"timed out connecting"))?
                 .map_err(|error| not_sent(&error))?,
         };
         let bytes = body.map(Value::to_string).unwrap_or_default();
@@ -153,12 +153,12 @@ impl Client {
         request.headers_mut().extend(HeaderMap::clone(&headers));
         let ready = tokio::time::timeout(REQUEST_TIMEOUT, connection.ready()).await;
         ready
-            .map_err(|_| not_sent(&"the connection took too long"))?
+            .map_err(|_| not_sent(&"timed out waiting for the connection to become ready"))?
             .map_err(|error| not_sent(&error))?;
         let answer = tokio::time::timeout(REQUEST_TIMEOUT, connection.send_request(request)).await;
         let answer = answer
             .map_err(|_| {
-                RequestError::Unknown(format!("not within {} s", REQUEST_TIMEOUT.as_secs()))
+                RequestError::Unknown(format!("timed out after {} s", REQUEST_TIMEOUT.as_secs()))
             })?
             .map_err(|error| RequestError::Unknown(error.to_string()))?;
         if let (Some(credentials), StatusCode::UNAUTHORIZED) = (credentials, answer.status()) {
@@ -184,7 +184,7 @@ impl Client {
             Ok(body) => body.map_err(|error| unknown(error.to_string()))?,
             Err(_) => {
                 self.connection = None;
-                return Err(unknown("the answer does not end".into()));
+                return Err(unknown("timed out reading the response body".into()));
             }
         };
         let bytes = body.to_bytes();
@@ -216,14 +216,16 @@ impl Client {
                 Ok(answer) if answer.is_ok() || answer.code == 409 => return Ok(()),
                 Ok(answer) if answer.code < 500 => {
                     anyhow::bail!(
-                        "creating {object} in {collection}: {}",
+                        "failed to create {object} in {collection}: {}",
                         answer.error_message()
                     )
                 }
                 _ => tokio::time::sleep(RETRY_INTERVAL).await,
             }
         }
-        None.with_context(|| format!("creating {object} in {collection}: no server does it"))
+        None.with_context(|| {
+            format!("failed to create {object} in {collection}: retries exhausted")
+        })
     }
 }
 

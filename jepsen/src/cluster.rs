@@ -69,12 +69,18 @@ impl Machines {
 
     pub fn address(&self, machine: &str) -> Result<String> {
         let address = self.cluster.machine(machine)?["address"].clone();
-        Ok(address.as_str().context("an address")?.to_owned())
+        Ok(address
+            .as_str()
+            .context("machine has no address")?
+            .to_owned())
     }
 
     pub fn namespace(&self, machine: &str) -> Result<PathBuf> {
         let namespace = self.cluster.machine(machine)?["namespace"].clone();
-        Ok(namespace.as_str().context("a namespace")?.into())
+        Ok(namespace
+            .as_str()
+            .context("machine has no network namespace")?
+            .into())
     }
 
     /// Its servers, asked by the administrator.
@@ -116,9 +122,9 @@ pub fn targets_of(access: &ClusterAccess, addresses: &[String]) -> Result<Vec<Se
         .map(|(index, text)| {
             let address: SocketAddr = text
                 .to_socket_addrs()
-                .with_context(|| format!("--server {text}: want HOST:PORT"))?
+                .with_context(|| format!("invalid --server {text}: expected HOST:PORT"))?
                 .next()
-                .with_context(|| format!("--server {text}: no such host"))?;
+                .with_context(|| format!("invalid --server {text}: host not found"))?;
             let server = Server {
                 name: format!("server-{}", index + 1),
                 address,

@@ -34,7 +34,7 @@ impl ActiveFault {
     }
 
     pub fn heal(self, machines: &Machines) -> Result<()> {
-        (self.heal)(machines).with_context(|| format!("healing: {}", self.what))
+        (self.heal)(machines).with_context(|| format!("failed to heal the fault on {}", self.what))
     }
 }
 
@@ -54,110 +54,110 @@ pub struct Fault {
 pub const ALL: &[Fault] = &[
     fault(
         "upgrade",
-        "each server in turn goes on with today's program; first only",
+        "rolling upgrade to the current binary; first round only",
         true,
         process::upgrade,
     ),
-    fault("none", "nothing is wrong", true, none),
+    fault("none", "no fault (baseline)", true, none),
     fault(
         "kill-leader",
-        "the leader's process is killed, and starts again",
+        "kill the leader, then restart it",
         true,
         process::kill_leader,
     ),
     fault(
         "isolate",
-        "one server and the others hear nothing of each other",
+        "partition one server from all other machines",
         true,
         network::isolate,
     ),
     fault(
         "pause-leader",
-        "the leader's process stands still",
+        "pause the leader's process with SIGSTOP",
         true,
         process::pause_leader,
     ),
     fault(
         "deaf",
-        "one server hears nobody, and is heard",
+        "drop all packets sent to one server",
         true,
         network::deaf,
     ),
     fault(
         "mute",
-        "one server is not heard, and hears",
+        "drop all packets sent by one server",
         true,
         network::mute,
     ),
     fault(
         "flap",
-        "a server's links break and come back, several times a second",
+        "partition and reconnect one server several times per second",
         true,
         network::flap,
     ),
     fault(
         "bridge",
-        "two servers hear only the third",
+        "partition two servers from each other; both still reach the third",
         true,
         network::bridge,
     ),
     fault(
         "kill-follower",
-        "a follower's process is killed, and starts again",
+        "kill a follower, then restart it",
         true,
         process::kill_follower,
     ),
     fault(
         "kill-all",
-        "all servers are killed at once, as by a power cut",
+        "kill all servers at once, as in a power failure",
         false,
         process::kill_all,
     ),
     fault(
         "slow-links",
-        "what the leader and the others say takes 50 to 150 ms",
+        "add 50 to 150 ms of latency between servers",
         true,
         link::slow,
     ),
     fault(
         "lossy-links",
-        "every tenth piece between servers comes a retransmission later",
+        "delay 10% of the chunks between servers by a TCP retransmission timeout",
         true,
         link::lossy,
     ),
     fault(
         "full-disk",
-        "a follower's disk is full to the last byte",
+        "fill a follower's disk completely",
         true,
         disk::full,
     ),
     fault(
         "slow-disk",
-        "a follower's disk stands still for up to 300 ms again and again",
+        "repeatedly stall a follower's disk for up to 300 ms",
         true,
         disk::slow,
     ),
     fault(
         "clock",
-        "a follower's clock jumps by hours, forth and back",
+        "make a follower's clock jump forward and backward by hours",
         true,
         clock::jumps,
     ),
     fault(
         "replace",
-        "a server is lost with its disk, removed, and a new one joins",
+        "destroy a server and its disk, remove the member, and join a new one",
         true,
         process::replace,
     ),
     fault(
         "kill-agent",
-        "a node's agent is killed, and starts again",
+        "kill a node agent, then restart it",
         true,
         node::kill_agent,
     ),
     fault(
         "lose-node",
-        "a node loses its power, and comes back",
+        "simulate a power failure on a node, then restart it",
         true,
         node::lose,
     )
@@ -165,7 +165,7 @@ pub const ALL: &[Fault] = &[
     .with_duration(25),
     fault(
         "cut-off-node",
-        "a node and the others hear nothing of each other; its pods run on",
+        "partition one node from all other machines; its pods keep running",
         true,
         network::cut_off_node,
     )
@@ -201,7 +201,7 @@ fn random_machine(names: &[String], random: &mut ChaCha8Rng) -> Result<String> {
     names
         .choose(random)
         .cloned()
-        .context("there is no such machine")
+        .context("no machine to choose from")
 }
 
 /// A server that does not lead.
@@ -211,7 +211,7 @@ fn follower(machines: &Machines, random: &mut ChaCha8Rng) -> Result<String> {
 
 fn leader(machines: &Machines) -> Result<String> {
     let names = machines.members.leader_first()?;
-    names.into_iter().next().context("a leader")
+    names.into_iter().next().context("cluster has no leader")
 }
 
 #[deprecated(since = "0.2.0", note = "renamed to `ActiveFault`")]

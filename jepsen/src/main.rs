@@ -136,7 +136,7 @@ fn workloads(names: &[String]) -> Result<Vec<Arc<dyn Workload>>> {
     for name in names {
         ensure!(
             all.iter().any(|workload| workload.name() == name),
-            "there is no workload {name}; there are: {}",
+            "unknown workload {name}; available workloads: {}",
             all.iter()
                 .map(|one| one.name())
                 .collect::<Vec<_>>()
@@ -151,7 +151,7 @@ fn faults(names: &[String]) -> Result<Vec<&'static Fault>> {
     for name in names {
         ensure!(
             fault::ALL.iter().any(|fault| fault.name == name),
-            "there is no fault {name}; `jepsen list` has them"
+            "unknown fault {name}; run `jepsen list` to see the available faults"
         );
     }
     let is_wanted = |fault: &&Fault| names.is_empty() || names.iter().any(|n| n == fault.name);
@@ -166,13 +166,13 @@ fn ensure_trireme_binary() -> Result<()> {
     let checkout = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let script = checkout.join("scripts/build.sh");
     println!(
-        "jepsen: there is no trireme beside this program; {} builds it",
+        "jepsen: no trireme binary found next to this executable; building it with {}",
         script.display()
     );
     let built = Command::new(&script)
         .status()
         .with_context(|| script.display().to_string())?;
-    ensure!(built.success(), "{}: {built}", script.display());
+    ensure!(built.success(), "{} failed: {built}", script.display());
     let home = std::env::var_os("HOME").context("HOME is not set")?;
     let target = std::env::var_os("CARGO_TARGET_DIR").map_or_else(
         || Path::new(&home).join(".cache/trireme/target"),
@@ -182,7 +182,7 @@ fn ensure_trireme_binary() -> Result<()> {
         .args(std::env::args_os().skip(1))
         .env("TRIREME_BINARY", target.join("release/trireme"))
         .exec();
-    Err(error).context("beginning again")
+    Err(error).context("failed to re-execute jepsen")
 }
 
 /// What is said and written of each round.
@@ -220,7 +220,9 @@ fn all(options: &All) -> Result<ExitCode> {
     let faults = faults(&options.faults)?;
     if options.kubeconfig.is_none() {
         if !nix::unistd::geteuid().is_root() {
-            bail!("a cluster of real processes needs root; --kubeconfig takes your own");
+            bail!(
+                "starting a local cluster requires root; use --kubeconfig to test an existing cluster"
+            );
         }
         ensure_trireme_binary()?;
     }
@@ -228,11 +230,11 @@ fn all(options: &All) -> Result<ExitCode> {
         .seed
         .unwrap_or_else(|| rand::rng().random_range(0..1_000_000));
     println!(
-        "seed {seed}; histories and pages: {}",
+        "seed {seed}; writing histories and reports to {}",
         options.output.display()
     );
     std::fs::create_dir_all(&options.output)
-        .with_context(|| format!("creating {}", options.output.display()))?;
+        .with_context(|| format!("failed to create {}", options.output.display()))?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
@@ -242,7 +244,7 @@ fn all(options: &All) -> Result<ExitCode> {
         let interrupted = interrupted.clone();
         async move {
             while tokio::signal::ctrl_c().await.is_ok() {
-                eprintln!("jepsen: interrupted; ending what runs");
+                eprintln!("jepsen: interrupted; cleaning up");
                 interrupted.set();
             }
         }

@@ -121,10 +121,11 @@ fn section(tried: &WorkloadResult) -> String {
 pub fn write_round(output: &Path, number: usize, round: &Round) -> Result<String> {
     let name = format!("{number:03}-{}", round.fault);
     let folder = output.join(&name);
-    std::fs::create_dir_all(&folder).with_context(|| format!("creating {}", folder.display()))?;
+    std::fs::create_dir_all(&folder)
+        .with_context(|| format!("failed to create {}", folder.display()))?;
     let write = |file: &str, text: &str| {
         let path = folder.join(file);
-        std::fs::write(&path, text).with_context(|| format!("writing {}", path.display()))
+        std::fs::write(&path, text).with_context(|| format!("failed to write {}", path.display()))
     };
     for tried in round.tried.iter().filter(|tried| !tried.events.is_empty()) {
         let name = tried.workload;
@@ -134,8 +135,8 @@ pub fn write_round(output: &Path, number: usize, round: &Round) -> Result<String
         )?;
         write(&format!("{name}.edn"), &history::to_edn(&tried.events))?;
     }
-    let legend = "<p>A mark is an operation: when it began, and what it took. Green was done, orange refused, red has no \
-                  answer; the fault lasted while the ground is red.</p>";
+    let legend = "<p>Each point is an operation, plotted by start time and latency. Green: succeeded. Orange: failed. Red: \
+         unknown outcome. The shaded area is the fault window.</p>";
     let sections: String = round.tried.iter().map(section).collect();
     let title = format!("{}: {}", round.fault, round.what);
     write(
@@ -153,7 +154,7 @@ pub fn write_logs(folder: &Path, logs: &Path) -> Result<()> {
     /// Of each machine.
     const MAX_LOG_BYTES: u64 = 8 << 20;
     let to = folder.join("logs");
-    std::fs::create_dir_all(&to).with_context(|| format!("creating {}", to.display()))?;
+    std::fs::create_dir_all(&to).with_context(|| format!("failed to create {}", to.display()))?;
     for entry in std::fs::read_dir(logs).with_context(|| logs.display().to_string())? {
         let path = entry?.path();
         let copy = || -> std::io::Result<()> {
@@ -163,7 +164,7 @@ pub fn write_logs(folder: &Path, logs: &Path) -> Result<()> {
             let mut kept = File::create(to.join(path.file_name().unwrap_or_default()))?;
             std::io::copy(&mut log, &mut kept).map(drop)
         };
-        copy().with_context(|| format!("keeping {}", path.display()))?;
+        copy().with_context(|| format!("failed to copy {}", path.display()))?;
     }
     Ok(())
 }
@@ -177,7 +178,7 @@ pub fn write_index(output: &Path, rounds: &[(String, String)]) -> Result<()> {
     let table = format!("<table><tr><th>Fault<th>Workload<th>Verdict</tr>{rows}</table>");
     let path = output.join("index.html");
     std::fs::write(&path, document("Jepsen: Trireme", &table))
-        .with_context(|| format!("writing {}", path.display()))
+        .with_context(|| format!("failed to write {}", path.display()))
 }
 
 /// A round's rows in that list.

@@ -93,7 +93,7 @@ pub fn run(
         };
         runtime
             .block_on(preparing)
-            .with_context(|| format!("preparing {}", workload.name()))?;
+            .with_context(|| format!("failed to prepare workload {}", workload.name()))?;
         prepared.push((workload, namespace));
     }
     let seat = |number: usize, namespace: &str, recorder: &Recorder, seed: u64| {
@@ -154,7 +154,7 @@ pub fn run(
         tried.push(WorkloadResult {
             workload: workload.name(),
             verdict: if panicked {
-                Verdict::Unknown("a client of it panicked".into())
+                Verdict::Unknown("a workload client panicked".into())
             } else {
                 workload.judge(&events)
             },
@@ -238,13 +238,16 @@ fn check_recovery(runtime: &Runtime, servers: &[Server]) -> Verdict {
                     |response| response.error_message(),
                 );
                 let limit = RECOVERY_TIMEOUT.as_secs();
-                return Verdict::Invalid(format!("{} not within {limit} s: {error}", server.name));
+                return Verdict::Invalid(format!(
+                    "{} did not recover within {limit} s: {error}",
+                    server.name
+                ));
             }
             std::thread::sleep(POLL_INTERVAL);
         }
     }
     Verdict::Valid(format!(
-        "all servers answer {:.1} s after it was healed",
+        "all servers responded {:.1} s after the fault was healed",
         begin.elapsed().as_secs_f64()
     ))
 }
@@ -258,7 +261,7 @@ fn check_availability(events: &[Event]) -> Verdict {
         found.map(|event| event.time_ns)
     };
     let (Some(begin), Some(heal)) = (fault("begin"), fault("heal")) else {
-        return Verdict::Unknown("the fault is not in the history".into());
+        return Verdict::Unknown("the history has no fault events".into());
     };
     let done = events.iter().filter(|event| {
         let during = (begin..heal).contains(&event.time_ns);
@@ -271,11 +274,11 @@ fn check_availability(events: &[Event]) -> Verdict {
     }
     let longest = Duration::from_nanos(longest);
     let text = format!(
-        "longest time without a write: {:.2} s",
+        "longest gap between successful writes: {:.2} s",
         longest.as_secs_f64()
     );
     if longest > MAX_WRITE_GAP {
-        Verdict::Invalid(format!("{text}, allowed {} s", MAX_WRITE_GAP.as_secs()))
+        Verdict::Invalid(format!("{text}, limit {} s", MAX_WRITE_GAP.as_secs()))
     } else {
         Verdict::Valid(text)
     }

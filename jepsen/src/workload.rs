@@ -152,7 +152,7 @@ fn summarize(events: &[Event]) -> String {
         .iter()
         .filter(|event| event.process.is_some() && event.kind == Type::Info);
     format!(
-        "{succeeded} done, {} refused, {} without an answer",
+        "{succeeded} succeeded, {} failed, {} indeterminate",
         count(Type::Fail),
         lost.count()
     )

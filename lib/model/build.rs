@@ -86,7 +86,9 @@ fn package_dir(out: &Path) -> Outcome<PathBuf> {
         .and_then(|(_, rest)| rest.split_once('"'))
         .and_then(|(manifest, _)| Path::new(manifest).parent())
         .map(Path::to_owned)
-        .ok_or_else(|| format!("cargo does not say where k8s-openapi is: {stderr}").into())
+        .ok_or_else(|| {
+            format!("failed to locate the k8s-openapi sources with cargo metadata: {stderr}").into()
+        })
 }
 
 /// The crate's modules, read.
@@ -198,7 +200,7 @@ impl<'a> Schema<'a, '_> {
         let rest = self.rest.trim_start();
         self.rest = rest.strip_prefix(expected).ok_or_else(|| {
             let found: String = rest.chars().take(40).collect();
-            format!("{expected} should be where {found:?} is")
+            format!("expected {expected}, found {found:?}")
         })?;
         Ok(())
     }
@@ -212,7 +214,9 @@ impl<'a> Schema<'a, '_> {
             escaped = letter == '\\' && !escaped;
             is_end
         });
-        let (text, rest) = self.rest.split_at(end.ok_or("a text without an end")?);
+        let (text, rest) = self
+            .rest
+            .split_at(end.ok_or("unterminated string literal")?);
         self.rest = &rest[1..];
         Ok(format!("\"{}\"", text.replace("\\'", "'")))
     }
@@ -224,8 +228,10 @@ impl<'a> Schema<'a, '_> {
         let (_, rest) = self
             .rest
             .split_once("subschema_for::<")
-            .ok_or("no reference")?;
-        let (kind, rest) = rest.split_once(">()").ok_or("no type")?;
+            .ok_or("expected a subschema_for call")?;
+        let (kind, rest) = rest
+            .split_once(">()")
+            .ok_or("expected a type argument in subschema_for")?;
         let name = self
             .names
             .get(kind)
@@ -236,14 +242,10 @@ impl<'a> Schema<'a, '_> {
         if block {
             let (_, rest) = rest
                 .split_once("insert(\"description\".into(), ")
-                .ok_or("no description")?;
+                .ok_or("expected a description in the block")?;
             self.rest = rest;
             description = format!(",\"description\":{}", self.string()?);
-            self.rest = self
-                .rest
-                .split_once("})")
-                .ok_or("a block without an end")?
-                .1;
+            self.rest = self.rest.split_once("})").ok_or("unterminated block")?.1;
         } else if bracketed {
             self.expect_token(")")?;
         }

@@ -56,7 +56,7 @@ impl<'a> Table<'a> {
             match (line.strip_prefix(' '), line.split_once(' ')) {
                 (Some(inner), _) => definitions
                     .last_mut()
-                    .ok_or("a line that belongs to nothing")?
+                    .ok_or("an indented line precedes the first definition")?
                     .lines
                     .push(inner),
                 (None, Some(("package", name))) => package = name,
@@ -66,7 +66,7 @@ impl<'a> Table<'a> {
                     name,
                     lines: Vec::new(),
                 }),
-                (None, None) => return Err(format!("not understood: {line}").into()),
+                (None, None) => return Err(format!("invalid line: {line}").into()),
             }
         }
         let named = |kind| {
@@ -124,7 +124,7 @@ impl<'a> Table<'a> {
         for line in &each.lines {
             let words: Vec<&str> = line.split(' ').collect();
             let &[number, name, written, ref marks @ ..] = words.as_slice() else {
-                return Err(format!("{}: not understood: {line}", each.name).into());
+                return Err(format!("{}: invalid field: {line}", each.name).into());
             };
             let (label, kind) = match (written.strip_prefix("[]"), written.strip_prefix("{}")) {
                 (Some(kind), _) | (_, Some(kind)) => (Label::Repeated, kind),
@@ -243,7 +243,7 @@ fn enumeration(each: &Definition) -> BuildResult<EnumDescriptorProto> {
         ..Default::default()
     };
     for line in &each.lines {
-        let (number, name) = line.split_once(' ').ok_or("a value without a name")?;
+        let (number, name) = line.split_once(' ').ok_or("an enum value has no name")?;
         let current = name.strip_suffix(" deprecated");
         descriptor.value.push(EnumValueDescriptorProto {
             name: Some(current.unwrap_or(name).to_owned()),
@@ -263,8 +263,12 @@ fn service(each: &Definition) -> BuildResult<ServiceDescriptorProto> {
         ..Default::default()
     };
     for line in &each.lines {
-        let (name, types) = line.split_once(' ').ok_or("a method without types")?;
-        let (request, response) = types.split_once(" -> ").ok_or("a method without answer")?;
+        let (name, types) = line
+            .split_once(' ')
+            .ok_or("a method has no request and response types")?;
+        let (request, response) = types
+            .split_once(" -> ")
+            .ok_or("a method has no response type")?;
         let kind = |side: &str| qualified_name(each.package, side.trim_start_matches("stream "));
         descriptor.method.push(MethodDescriptorProto {
             name: Some(name.to_owned()),
@@ -287,7 +291,7 @@ fn find_message<'m>(
     let found = messages
         .iter_mut()
         .find(|message| message.name() == outer)
-        .ok_or_else(|| format!("{outer} is not described before what it holds"))?;
+        .ok_or_else(|| format!("{outer} must be defined before its nested types"))?;
     match rest {
         "" => Ok(found),
         rest => find_message(&mut found.nested_type, rest),

@@ -375,7 +375,7 @@ impl Disk {
 #[derive(Debug, thiserror::Error)]
 pub enum EngineOpenError {
     /// It was closed to releases that do not know this level.
-    #[error("the store is of level {0}")]
+    #[error("the store requires cluster version {0}")]
     Newer(ClusterVersion),
     #[error(transparent)]
     Disk(#[from] io::Error),
@@ -558,7 +558,9 @@ impl Engine for SimulatedEngine {
             .downcast_ref::<SimulatedCheckpoint>()
             .cloned()
         else {
-            return done(Err(io::Error::other("a checkpoint of another engine")));
+            return done(Err(io::Error::other(
+                "cannot install a checkpoint of another storage engine",
+            )));
         };
         let disk = self.disk.clone();
         disk.inner().installing += 1;

@@ -201,7 +201,7 @@ impl Faults {
             let host = name(machine);
             self.record.note(
                 "operator",
-                format_args!("wipes {host}, which comes back as {id}"),
+                format_args!("wipes {host}, which rejoins as server {id}"),
             );
             self.record.lock().replaced += 1;
             sim.crash(host.as_str());
@@ -215,7 +215,7 @@ impl Faults {
             self.record.note(
                 "operator",
                 format_args!(
-                    "exchanges the {before:?} release on {} for the {release:?}",
+                    "replaces release {before:?} on {} with {release:?}",
                     name(machine)
                 ),
             );
@@ -256,7 +256,7 @@ impl Faults {
 
     /// Ends all faults.
     pub fn heal(&mut self, sim: &mut Sim<'_>) {
-        self.record.note("fault", "everything heals");
+        self.record.note("fault", "heal all faults");
         for (_, action) in std::mem::take(&mut self.scheduled) {
             match action {
                 Scheduled::Crash { .. } | Scheduled::ArmSnapshotCrash { .. } => {}
@@ -289,7 +289,8 @@ impl Faults {
                 }
             }
             Scheduled::RestoreLatency { links } => {
-                self.record.note("fault", format_args!("quicken {links:?}"));
+                self.record
+                    .note("fault", format_args!("restore the latency of {links:?}"));
                 for (one, other) in links {
                     sim.set_link_max_message_latency(one, other, self.latency);
                 }
@@ -321,7 +322,7 @@ impl Faults {
         self.record.fault(
             kind,
             format_args!(
-                "{kind} {host}: {} unsynced batches kept, {} lost, back in {down_ms} ms",
+                "{kind} {host}: {} unsynced batches kept, {} lost, restart in {down_ms} ms",
                 loss.kept, loss.lost
             ),
         );
@@ -485,7 +486,7 @@ impl Faults {
                 self.record.fault(
                     "slow",
                     format_args!(
-                        "{} syncs {factor} times as slowly for {for_ms} ms",
+                        "slow the syncs of {} by a factor of {factor} for {for_ms} ms",
                         name(server)
                     ),
                 );

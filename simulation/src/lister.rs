@@ -75,8 +75,10 @@ impl Lister<'_> {
             limit: LIMITS[random.random_range(0..LIMITS.len())],
             pages: Vec::new(),
         };
-        self.record
-            .note(self.name, format_args!("lists by {}", listing.limit));
+        self.record.note(
+            self.name,
+            format_args!("lists with limit {}", listing.limit),
+        );
         let mut token: Option<String> = None;
         let mut expired = false;
         let mut failures = 0;
@@ -102,10 +104,10 @@ impl Lister<'_> {
                 }
                 Some(ListResponse::Expired(next)) => {
                     self.record.lock().expired += 1;
-                    self.record.note(self.name, "its token has expired");
+                    self.record.note(self.name, "continue token expired");
                     if token.is_none() || next.is_none() {
                         self.record.violation(format_args!(
-                            "{}: refused as expired, from {token:?} on to {next:?}",
+                            "{}: invalid 410 Gone response: the request had token {token:?} and the response has {next:?}",
                             self.name
                         ));
                         break false;

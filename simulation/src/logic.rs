@@ -128,7 +128,7 @@ impl Results {
             .map(|it| format!("{it:02x}"))
             .collect();
         self.log(&format!(
-            "{what}: {} decisions, {} writes, {} refused, state {hash}",
+            "{what}: {} decisions, {} writes, {} rejected, state {hash}",
             world.decisions, world.writes, world.rejected
         ));
         self.runs += 1;
@@ -154,7 +154,7 @@ pub fn run(seed: u64, bug: Option<&str>, every_crash: bool) -> anyhow::Result<Ou
         None => run_checks(seed, &mut random, &mut results),
         Some(name) => {
             let known = planted::ALL.iter().find(|(_, known)| *known == name);
-            let (bug, _) = known.with_context(|| format!("no bug is called {name}"))?;
+            let (bug, _) = known.with_context(|| format!("unknown planted bug {name}"))?;
             search(*bug, &mut random, &mut results);
         }
     }
@@ -164,7 +164,7 @@ pub fn run(seed: u64, bug: Option<&str>, every_crash: bool) -> anyhow::Result<Ou
         counts: vec![
             ("decisions", results.decisions),
             ("commands", results.commands),
-            ("runs of a cluster", results.runs),
+            ("cluster runs", results.runs),
             ("writes", results.writes),
             ("crashes", results.crashes),
         ],
@@ -193,13 +193,13 @@ fn check_controller_coverage(random: &mut ChaCha8Rng) -> Result<(), String> {
     let missing: Vec<&str> = missing.filter(|it| !driven.contains(it)).collect();
     match missing.is_empty() {
         true => Ok(()),
-        false => Err(format!("no workload has anything to do for {missing:?}")),
+        false => Err(format!("no workload exercises {missing:?}")),
     }
 }
 
 fn run_checks(seed: u64, random: &mut ChaCha8Rng, results: &mut Results) {
     let driven = check_controller_coverage(&mut random.clone());
-    results.check("every controller is driven", driven);
+    results.check("every controller is exercised", driven);
     for _ in 0..STORES {
         store(random, results);
     }
@@ -298,17 +298,20 @@ fn store(random: &mut ChaCha8Rng, results: &mut Results) {
             mutations = transition.finish();
             Ok::<(), trireme_state::StateError>(())
         })();
-        results.check("commands apply", applied.map_err(|it| it.to_string()));
+        results.check(
+            "commands apply without errors",
+            applied.map_err(|it| it.to_string()),
+        );
         batched.write(mutations);
         results.commands += batch;
     }
     let compared = naive
         .compare(&view, b"a", b"z")
         .map_err(|error| error.to_string());
-    results.check("the store is what its model is", compared);
+    results.check("the store matches the model", compared);
     let same = view == batched;
     let same = same.then_some(()).ok_or("the stores differ".to_owned());
-    results.check("batches do not matter", same);
+    results.check("batching does not change the result", same);
     results.log(&format!("store at {}", naive.revision()));
 }
 
@@ -407,7 +410,9 @@ impl Rollout {
         let converged = if new == wanted && ready == wanted {
             Ok(())
         } else {
-            Err(format!("{new} of {wanted} pods are new and {ready} ready"))
+            Err(format!(
+                "{new} of {wanted} pods are updated and {ready} are ready"
+            ))
         };
         results.check(&format!("convergence with {at}"), converged);
         world.assert_fixpoint();
@@ -444,7 +449,7 @@ fn scheduling(random: &mut ChaCha8Rng, results: &mut Results) {
         });
         let created = world.create(kinds::POD, pod);
         results.check(
-            "a pod of a new name",
+            "creating a pod with a new name succeeds",
             created.map_err(|rejection| format!("{rejection:?}")),
         );
         for _ in 0..random.random_range(0..6) {

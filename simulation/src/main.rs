@@ -64,7 +64,7 @@ use plan::{Planted, Reduction};
 use runner::Kind;
 
 #[derive(Parser)]
-#[command(about = "Runs Trireme's servers, decisions and proxies in simulated worlds")]
+#[command(about = "Runs deterministic simulations of Trireme's servers, controllers and proxies")]
 struct Arguments {
     #[command(subcommand)]
     command: Action,
@@ -155,7 +155,7 @@ enum ChildKind {
 }
 
 fn range(text: &str) -> Result<Range<u64>, String> {
-    let malformed = || format!("{text:?} is not A..B");
+    let malformed = || format!("invalid seed range {text:?}: expected A..B");
     let (start, end) = text.split_once("..").ok_or_else(malformed)?;
     let number = |text: &str| text.parse::<u64>().map_err(|_| malformed());
     Ok(number(start)?..number(end)?)
@@ -177,7 +177,7 @@ fn planted_name(text: &str, names: impl Iterator<Item = &'static str>) -> Result
     if known.contains(&text) {
         return Ok(text.to_owned());
     }
-    Err(format!("one of {}", known.join(", ")))
+    Err(format!("expected one of {}", known.join(", ")))
 }
 
 impl Seeds {

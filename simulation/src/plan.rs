@@ -44,7 +44,9 @@ impl FromStr for FaultNumbers {
         }
         let numbers = text.split(',').map(str::parse);
         let numbers: Result<BTreeSet<u64>, _> = numbers.collect();
-        let numbers = numbers.map_err(|_| format!("{text:?} is neither 3,7 nor {NO_FAULTS}"))?;
+        let numbers = numbers.map_err(|_| {
+            format!("invalid fault numbers {text:?}: expected a list such as 3,7, or {NO_FAULTS}")
+        })?;
         Ok(FaultNumbers(numbers))
     }
 }

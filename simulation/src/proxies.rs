@@ -110,7 +110,8 @@ struct World<'a> {
 impl World<'_> {
     fn step(&mut self, faulty: bool) -> bool {
         if let Err(error) = self.sim.step() {
-            self.record.violation(format_args!("a host ended: {error}"));
+            self.record
+                .violation(format_args!("a host failed: {error}"));
             return false;
         }
         self.sampler
@@ -145,14 +146,14 @@ impl World<'_> {
                 self.record.note(
                     "world",
                     format_args!(
-                        "{what}: everything is written after {wrote_ms} ms, and {took_ms} ms later all have it"
+                        "{what}: all objects were written after {wrote_ms} ms, and the configuration converged {took_ms} ms later"
                     ),
                 );
                 return Ok(());
             };
             if now_ms() >= written_ms + CONVERGENCE_TIMEOUT_MS {
                 self.record.violation(format_args!(
-                    "{what}: not everybody has the newest configuration within {CONVERGENCE_TIMEOUT_MS} ms: {difference}"
+                    "{what}: the configuration did not converge within {CONVERGENCE_TIMEOUT_MS} ms: {difference}"
                 ));
                 return Ok(());
             }
@@ -175,7 +176,7 @@ impl World<'_> {
             }
             let missing = match (self.writes.waiting(), self.machines.leader_replica()) {
                 (0, Some(leader)) if !expected_config::is_bootstrapped(&leader)? => {
-                    "the cluster is not set up".to_owned()
+                    "the cluster is not bootstrapped".to_owned()
                 }
                 (0, Some(leader)) => {
                     match expected_config::find_lost_write(&leader, &self.writes.written())? {
@@ -183,12 +184,12 @@ impl World<'_> {
                         Some(lost) => lost.to_string(),
                     }
                 }
-                (0, None) => "nobody leads".to_owned(),
-                (waiting, _) => format!("{waiting} objects are not"),
+                (0, None) => "there is no leader".to_owned(),
+                (waiting, _) => format!("{waiting} objects are pending"),
             };
             if now_ms() >= end_ms {
                 self.record.violation(format_args!(
-                    "{what}: not everything is written within {WRITE_TIMEOUT_MS} ms: {missing}"
+                    "{what}: not all objects were written within {WRITE_TIMEOUT_MS} ms: {missing}"
                 ));
                 return Ok(None);
             }
@@ -200,10 +201,10 @@ impl World<'_> {
         for (number, expected) in expected.iter().enumerate() {
             let name = proxy::name_of(number as u64 + 1);
             let Some(instance) = running.get(&(number as u64 + 1)) else {
-                return Some(format!("{name} does not run"));
+                return Some(format!("{name} is not running"));
             };
             if let Some(difference) = expected.difference(&instance.shared.snapshot()) {
-                return Some(format!("{name} has other {difference}"));
+                return Some(format!("{name} differs in {difference}"));
             }
         }
         // Both introduce themselves as the first proxy.
@@ -222,7 +223,9 @@ pub fn run(seed: u64, bug: Option<&str>) -> anyhow::Result<Outcome> {
     if let Some(name) = bug {
         let known = planted::ALL.iter().find(|(_, known)| *known == name);
         planted::set(
-            known.with_context(|| format!("no bug is called {name}"))?.0,
+            known
+                .with_context(|| format!("unknown planted bug {name}"))?
+                .0,
             true,
         );
     }
@@ -247,9 +250,7 @@ pub fn run(seed: u64, bug: Option<&str>) -> anyhow::Result<Outcome> {
     world.run(WARMUP_MS, false);
     let before = successful_requests(&record);
     if before == 0 {
-        record.violation(format_args!(
-            "no request was answered well within {WARMUP_MS} ms"
-        ));
+        record.violation(format_args!("no request succeeded within {WARMUP_MS} ms"));
     }
     world.run(plan.fault_ms, true);
     let World { sim, faults, .. } = &mut world;
@@ -260,7 +261,7 @@ pub fn run(seed: u64, bug: Option<&str>) -> anyhow::Result<Outcome> {
     let healthy_ms = healed_ms + ROUTE_TIMEOUT_MS + plan.max_ejection_ms();
     world.run(healthy_ms.saturating_sub(now_ms()), false);
     if successful_requests(&record) == before {
-        record.violation("no request was answered well after healing");
+        record.violation("no request succeeded after healing");
     }
 
     let World { sim, faults, .. } = &mut world;
@@ -272,7 +273,7 @@ pub fn run(seed: u64, bug: Option<&str>) -> anyhow::Result<Outcome> {
     world.run(OUTAGE_MS, false);
     let World { sim, faults, .. } = &mut world;
     faults.restart_control_plane(sim);
-    world.converge("after the loss of all servers")?;
+    world.converge("after the control plane outage")?;
     world.phase.send_replace(Phase::Stop);
     world.run(DRAIN_MS, false);
     Ok(verdict(world, &plan, loss))
@@ -457,9 +458,9 @@ fn verdict(world: World<'_>, plan: &Plan, loss: ControlPlaneOutage) -> Outcome {
             ("faults", recorded.faults),
             ("terms", servers.leaders.len() as u64),
             ("versions", versions.len() as u64),
-            ("refused", rejected),
+            ("rejected", rejected),
             ("requests", traffic.requests.len() as u64),
-            ("given up", recorded.cancelled),
+            ("cancelled", recorded.cancelled),
             ("arrivals", traffic.arrivals.len() as u64),
         ],
         violations: servers.violations,

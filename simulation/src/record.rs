@@ -79,7 +79,10 @@ impl Record {
 
     pub fn became_leader(&self, server: u64, term: u64) {
         let mut recorded = self.lock();
-        recorded.note(&format!("id-{server}"), format!("leads term {term}"));
+        recorded.note(
+            &format!("id-{server}"),
+            format!("is the leader in term {term}"),
+        );
         recorded.leaders.push(Leadership {
             term,
             leader: server,

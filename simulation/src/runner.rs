@@ -117,7 +117,7 @@ pub fn child(seed: u64, kind: Kind) -> anyhow::Result<()> {
     // Fresh, so that what the standard library seeds once a thread is seeded by the world.
     let outcome = std::thread::spawn(move || kind.run(seed))
         .join()
-        .map_err(|_| anyhow::anyhow!("the world's thread died"))??;
+        .map_err(|_| anyhow::anyhow!("the simulation thread panicked"))??;
     let summary = serde_json::json!({
         "simulated_ms": outcome.simulated_ms, "counts": outcome.counts, "violations": outcome.violations,
     });
@@ -169,7 +169,9 @@ fn start(seed: u64, options: &Options) -> anyhow::Result<Child> {
     unsafe {
         command.pre_exec(move || determinism::disable_aslr().and_then(|()| limit_cpu(cpu_s)))
     };
-    command.spawn().context("starting a world's process")
+    command
+        .spawn()
+        .context("failed to start the simulation process")
 }
 
 /// A task that never waits stops a world's time, and so the world.
@@ -188,13 +190,15 @@ fn limit_cpu(seconds: u64) -> std::io::Result<()> {
 /// Trace and summary.
 fn finish(child: Child) -> anyhow::Result<(String, Result<serde_json::Value, String>)> {
     let output = child.wait_with_output()?;
-    let mut text = String::from_utf8(output.stdout).context("a trace")?;
+    let mut text = String::from_utf8(output.stdout).context("the trace is not valid UTF-8")?;
     if !output.status.success() {
         let stderr = String::from_utf8_lossy(&output.stderr);
         let error = format!("{}, {}", output.status, stderr.trim());
         return Ok((text, Err(error)));
     }
-    let at = text.rfind(SUMMARY).context("a world without a summary")?;
+    let at = text
+        .rfind(SUMMARY)
+        .context("the simulation printed no summary")?;
     let summary = serde_json::from_str(&text[at + SUMMARY.len()..])?;
     text.truncate(at);
     Ok((text, Ok(summary)))
@@ -206,7 +210,7 @@ fn first_difference(one: &str, other: &str) -> String {
         Some((number, (one, other))) => {
             format!("line {}: {one:?} and {other:?}", number + 1)
         }
-        None => "one is longer".into(),
+        None => "one trace is a prefix of the other".into(),
     }
 }
 
@@ -233,12 +237,14 @@ pub fn seed(seed: u64, options: &Options) -> anyhow::Result<Report> {
             report.counts = serde_json::from_value(summary["counts"].clone())?;
             report.violations = serde_json::from_value(summary["violations"].clone())?;
         }
-        Err(error) => report.violations.push(format!("the world died: {error}")),
+        Err(error) => report
+            .violations
+            .push(format!("the simulation crashed: {error}")),
     }
     if let Some(second) = second {
         let (other, _) = second
             .join()
-            .map_err(|_| anyhow::anyhow!("reading a trace"))??;
+            .map_err(|_| anyhow::anyhow!("the thread that reads the second trace panicked"))??;
         if other != trace {
             report.violations.push(format!(
                 "determinism: the traces of two runs differ, {}",
@@ -299,7 +305,7 @@ fn seeds_in<'scope>(
         };
         let (report, wall_s) = run
             .join()
-            .map_err(|_| anyhow::anyhow!("waiting for a world"))??;
+            .map_err(|_| anyhow::anyhow!("the thread that runs a seed panicked"))??;
         let speed = options
             .kind
             .speed(report.simulated_ms, &report.counts, wall_s, runs);
@@ -336,9 +342,7 @@ fn seeds_in<'scope>(
     );
     if !failed.is_empty() {
         let command = options.kind.command();
-        bail!(
-            "properties are violated by seeds {failed:?}; `{command} --seed N --trace` shows how"
-        );
+        bail!("seeds {failed:?} violate properties; run `{command} --seed N --trace` for details");
     }
     Ok(())
 }

@@ -86,7 +86,7 @@ pub async fn supervise(
     serves: impl Future<Output = anyhow::Result<Arc<Replica>>>,
 ) -> Exit {
     let (me, disk) = (name(server.machine), server.machines.disk(server.machine));
-    let disk = disk.ok_or("a machine without a disk")?;
+    let disk = disk.ok_or("the machine has no disk")?;
     let failed_writes = disk.failed_writes();
     let reason = match serves.await {
         Ok(replica) => replica.failed().await,
@@ -103,7 +103,7 @@ pub async fn supervise(
             .violation(format_args!("{me} failed: {reason}"));
         return Ok(());
     }
-    server.record.note(&me, format_args!("ends: {reason}"));
+    server.record.note(&me, format_args!("exits: {reason}"));
     server.machines.mark_exited(server.machine);
     // Whoever starts it again takes its tasks down first.
     std::future::pending().await
@@ -115,10 +115,11 @@ async fn handle_late_rollback(server: &Server, version: u32) -> Exit {
     let supported = RELEASES
         .into_iter()
         .find(|release| release.max_cluster_version() >= version);
-    let supported = supported.ok_or("a store of a release that there is not")?;
-    server
-        .record
-        .note(&me, format_args!("is refused a store of level {version}"));
+    let supported = supported.ok_or("no release supports the store's cluster version")?;
+    server.record.note(
+        &me,
+        format_args!("cannot open a store of cluster version {version}"),
+    );
     server.machines.set_release(server.machine, supported);
     server.machines.mark_exited(server.machine);
     std::future::pending().await
@@ -133,7 +134,7 @@ pub async fn open(server: &Server) -> anyhow::Result<Arc<Replica>> {
         ..
     } = server;
     let Some(Installed { id, disk }) = machines.installed(*machine) else {
-        anyhow::bail!("nothing is installed");
+        anyhow::bail!("no server is installed on the machine");
     };
     let release = machines.release(*machine);
     record.note(
@@ -301,7 +302,10 @@ async fn handle_request(
 ) -> Response<Body> {
     let (head, body) = request.into_parts();
     let Ok(body) = body.collect().await else {
-        return text(StatusCode::BAD_REQUEST, "the request was cut".into());
+        return text(
+            StatusCode::BAD_REQUEST,
+            "the request body is truncated".into(),
+        );
     };
     if let Some(rest) = head.uri.path().strip_prefix(operator::PREFIX) {
         let (code, message) = operator::handle(replica, &head.method, rest).await;

@@ -56,7 +56,7 @@ impl Shrinker {
             self.properties.clone_from(&violated);
         }
         let fails = !violated.is_disjoint(&self.properties);
-        println!("{what}: {}", if fails { "fails" } else { "holds" });
+        println!("{what}: {}", if fails { "fails" } else { "passes" });
         if fails {
             self.best = reduction;
             let lines = report
@@ -119,7 +119,7 @@ pub fn shrink(seed: u64, planted: Option<Planted>, reduction: Reduction) -> anyh
         runs: 0,
     };
     if !work.attempt(&format!("seed {seed}"), reduction)? || work.properties.is_empty() {
-        bail!("seed {seed} holds: there is nothing to shrink");
+        bail!("seed {seed} passes, so there is nothing to shrink");
     }
     for step in 1..TIME_STEPS {
         let fault_ms = plan.fault_ms * step / TIME_STEPS;
@@ -130,7 +130,7 @@ pub fn shrink(seed: u64, planted: Option<Planted>, reduction: Reduction) -> anyh
     }
     if plan.change_ms > 0 {
         let steady = work.with(|it| it.steady = true);
-        work.attempt("the membership as it is", steady)?;
+        work.attempt("no membership changes", steady)?;
     }
     if plan.upgrade_ms > 0 {
         let one_release = work.with(|it| it.one_release = true);
@@ -147,7 +147,7 @@ pub fn shrink(seed: u64, planted: Option<Planted>, reduction: Reduction) -> anyh
     work.attempt("no watchers", alone)?;
     // Fewer clients may need fewer faults.
     work.fewer_faults()?;
-    println!("after {} runs, these faults are left:", work.runs);
+    println!("after {} runs, these faults remain:", work.runs);
     for line in &work.fault_lines {
         println!("{line}");
     }

@@ -53,7 +53,7 @@ fn writes_after(disk: &Disk, mut after: u64) -> anyhow::Result<(Vec<Write>, u64)
         disk.with_state(&mut |view| {
             page = Some(trireme_state::events(view, &[0], &[u8::MAX], after, PAGE));
         });
-        let page = page.context("the state was not lent")??;
+        let page = page.context("the disk did not provide a view of the state")??;
         for event in page.revisions.into_iter().flat_map(|r| r.events) {
             let key = String::from_utf8_lossy(&event.kv.key).into_owned();
             if !PREFIXES.iter().any(|prefix| key.starts_with(prefix)) {
@@ -61,9 +61,10 @@ fn writes_after(disk: &Disk, mut after: u64) -> anyhow::Result<(Vec<Write>, u64)
             }
             let value = match event.kind {
                 EventKind::Delete => None,
-                EventKind::Put => {
-                    Some(value(&key, &event.kv).with_context(|| format!("value of {key}"))?)
-                }
+                EventKind::Put => Some(
+                    value(&key, &event.kv)
+                        .with_context(|| format!("failed to parse the value of {key}"))?,
+                ),
             };
             writes.push(Write {
                 revision: event.kv.mod_revision,
@@ -87,7 +88,9 @@ pub fn record_writes(record: &Record, disk: &Disk) {
             recorded.written.extend(writes);
             recorded.written_through = through;
         }
-        Err(error) => record.violation(format_args!("reading what was written: {error:#}")),
+        Err(error) => {
+            record.violation(format_args!("failed to read the applied writes: {error:#}"))
+        }
     }
 }
 
@@ -95,7 +98,9 @@ pub fn record_writes(record: &Record, disk: &Disk) {
 pub fn stored(disk: &Disk) -> anyhow::Result<Stored> {
     let mut meta = None;
     disk.with_state(&mut |view| meta = Some(trireme_state::meta(view)));
-    let compacted = meta.context("the state was not lent")??.compacted;
+    let compacted = meta
+        .context("the disk did not provide a view of the state")??
+        .compacted;
     let (writes, _) = writes_after(disk, compacted)?;
     let mut state = BTreeMap::new();
     for prefix in PREFIXES {
@@ -106,9 +111,13 @@ pub fn stored(disk: &Disk) -> anyhow::Result<Stored> {
         };
         let mut reply = None;
         disk.with_state(&mut |view| reply = Some(trireme_state::range(view, &request)));
-        for kv in reply.context("the state was not lent")??.kvs {
+        for kv in reply
+            .context("the disk did not provide a view of the state")??
+            .kvs
+        {
             let key = String::from_utf8_lossy(&kv.key).into_owned();
-            let value = value(&key, &kv).with_context(|| format!("value of {key}"))?;
+            let value =
+                value(&key, &kv).with_context(|| format!("failed to parse the value of {key}"))?;
             state.insert(key, value);
         }
     }
@@ -144,7 +153,7 @@ fn same_history(written: &[Write], stored: &Stored) -> Result<(), String> {
     match written.symmetric_difference(&kept).next() {
         None => Ok(()),
         Some(write) if written.contains(write) => Err(format!("{write:?} is not stored")),
-        Some(write) => Err(format!("{write:?} is stored and was not written")),
+        Some(write) => Err(format!("{write:?} is stored but was never written")),
     }
 }
 
@@ -159,10 +168,10 @@ pub fn check_consensus(record: &Record) {
         )
     };
     if let Err(error) = leaders {
-        record.violation(format_args!("one leader a term: {error}"));
+        record.violation(format_args!("at most one leader per term: {error}"));
     }
     if let Err(error) = versions {
-        record.violation(format_args!("the agreed level never falls: {error}"));
+        record.violation(format_args!("the cluster version never decreases: {error}"));
     }
     if let Err(error) = states {
         record.violation(format_args!("the same state at the same index: {error}"));
@@ -187,24 +196,24 @@ pub fn check(record: &Record, stored: &Stored) {
         );
         let state = durability::check_state(&recorded.written, &stored.state);
         check_property(
-            "the state follows from the writes",
+            "the state is the result of the writes",
             state.map_err(|it| it.to_string()),
         );
         let history = same_history(&recorded.written, stored);
-        check_property("what is not compacted is kept", history);
+        check_property("uncompacted history is retained", history);
         let linear = linearizability::check(&recorded.history, &BTreeMap::new());
         check_property("linearizability", linear.map_err(|it| it.to_string()));
         for watcher in &recorded.watchers {
             let watched = watch::check(watcher, &recorded.written, stored.compacted);
             check_property(
-                "watches without gap or repeat",
+                "watches have no gaps or duplicates",
                 watched.map_err(|it| it.to_string()),
             );
         }
         for list in &recorded.listings {
             let listed = listing::check(list, &recorded.written, stored.compacted);
             check_property(
-                "lists are of one revision",
+                "lists are consistent at one revision",
                 listed.map_err(|it| it.to_string()),
             );
         }

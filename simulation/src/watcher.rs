@@ -194,7 +194,7 @@ async fn session(
                     return session;
                 }
                 None => client.record.violation(format_args!(
-                    "{me} received a line that is no event: {}",
+                    "{me} received a line that is not a watch event: {}",
                     String::from_utf8_lossy(&line)
                 )),
             }

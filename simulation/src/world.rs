@@ -61,7 +61,8 @@ impl World<'_> {
         let end_ms = self.now_ms() + limit_ms;
         while self.now_ms() < end_ms {
             if let Err(error) = self.sim.step() {
-                self.record.violation(format_args!("a host ended: {error}"));
+                self.record
+                    .violation(format_args!("a host failed: {error}"));
                 return false;
             }
             let now_ms = self.now_ms();
@@ -103,13 +104,12 @@ impl World<'_> {
             ));
         }
         if reads_then == reads {
-            record.violation("no read was answered while the disks were full");
+            record.violation("no read succeeded while the disks were full");
         }
         if rejections_then == rejections {
-            record.violation("no write was refused with the words that a disk is full");
+            record.violation("no write was rejected with a disk-full error");
         }
-        self.record
-            .note("fault", "there is room on all disks again");
+        self.record.note("fault", "free space on all disks");
         for (_, disk) in machines.disks() {
             disk.heal();
         }
@@ -117,7 +117,7 @@ impl World<'_> {
             record.lock().writes > writes_then
         }) {
             record.violation(format_args!(
-                "no write was acknowledged within {DISK_RECOVERY_MS} ms of room on the disks"
+                "no write was acknowledged within {DISK_RECOVERY_MS} ms of freeing disk space"
             ));
         }
     }
@@ -143,7 +143,7 @@ impl World<'_> {
     fn kill_leader(&mut self, machines: &Machines, timing: &Timing) -> u64 {
         if !self.until(HEAL_MS, false, || is_caught_up(machines)) {
             self.record.violation(format_args!(
-                "no leader with all others behind it within {HEAL_MS} ms"
+                "the cluster had no leader with caught-up followers within {HEAL_MS} ms"
             ));
         }
         let Some(leader) = machines.leader() else {
@@ -164,7 +164,7 @@ impl World<'_> {
                 record.note(&name(machine), format_args!("{:?}", replica.status()));
             }
             record.violation(format_args!(
-                "no write was acknowledged within {limit_ms} ms of the leader's death"
+                "no write was acknowledged within {limit_ms} ms of the leader's crash"
             ));
         }
         let took_ms = self.now_ms() - killed_ms;
@@ -374,7 +374,7 @@ pub fn run(seed: u64, planted: Option<Planted>, reduction: &Reduction) -> anyhow
     no_more_changes.store(true, Ordering::Relaxed);
     if !world.until(CHANGE_MS, false, || settled.load(Ordering::Relaxed)) {
         record.violation(format_args!(
-            "a change of the membership was not finished within {CHANGE_MS} ms of healing"
+            "a membership change did not complete within {CHANGE_MS} ms of healing"
         ));
     }
     let finalize_timeout_ms = HEAL_MS + 2 * plan.timing.finalize_ms;
@@ -382,7 +382,7 @@ pub fn run(seed: u64, planted: Option<Planted>, reduction: &Reduction) -> anyhow
         machines.cluster_version() == last.max_cluster_version()
     }) {
         record.violation(format_args!(
-            "the servers did not agree on level {} within {finalize_timeout_ms} ms",
+            "the servers did not finalize cluster version {} within {finalize_timeout_ms} ms",
             last.max_cluster_version()
         ));
     }
@@ -408,25 +408,25 @@ pub fn run(seed: u64, planted: Option<Planted>, reduction: &Reduction) -> anyhow
     };
     if !world.until(HEAL_MS, false, &mut is_converged) {
         record.violation(format_args!(
-            "the servers were not the same within {HEAL_MS} ms of healing"
+            "the servers did not converge within {HEAL_MS} ms of healing"
         ));
     }
     // Operations of unknown outcome may still be under way; nothing new comes.
     let quiet_ms = plan.timing.propose_ms + 2_000;
     world.until(quiet_ms, false, || false);
     if !world.until(HEAL_MS, false, is_converged) {
-        record.violation("the servers came apart again without load");
+        record.violation("the servers diverged again without load");
     }
     last_revision.store(verdict::newest_config_map(&record), Ordering::Relaxed);
     let clients = plan.watchers as usize;
     if !world.until(HEAL_MS, false, || record.lock().watchers.len() >= clients) {
         record.violation(format_args!(
-            "the watches did not deliver everything within {HEAL_MS} ms"
+            "the watches did not deliver all events within {HEAL_MS} ms"
         ));
     }
 
     let simulated_ms = world.now_ms();
-    let disk = machines.disk(1).context("machine 1 has a disk")?;
+    let disk = machines.disk(1).context("machine 1 has no disk")?;
     verdict::check(&record, &verdict::stored(&disk)?);
     let recorded = std::mem::take(&mut *record.lock());
     Ok(Outcome {
@@ -437,16 +437,16 @@ pub fn run(seed: u64, planted: Option<Planted>, reduction: &Reduction) -> anyhow
             ("faults", recorded.faults.values().sum()),
             ("snapshots installed", machines.snapshots_installed()),
             ("servers replaced", recorded.replaced),
-            ("leaders moved", recorded.transfers),
-            ("programs exchanged", recorded.release_changes),
+            ("leader transfers", recorded.transfers),
+            ("release changes", recorded.release_changes),
             ("commands of the next release", recorded.future_commands),
             ("writes acknowledged", recorded.writes),
             ("unknown", recorded.unknown),
             ("reads", recorded.reads),
             ("events watched", recorded.watched),
             ("lists", recorded.listings.len() as u64),
-            ("met compaction", recorded.expired),
-            ("refused by full disks", recorded.disk_full),
+            ("expired watches and lists", recorded.expired),
+            ("rejected by full disks", recorded.disk_full),
             ("ms without a leader", failover_ms),
         ],
         violations: recorded.violations,

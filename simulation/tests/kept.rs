@@ -8,9 +8,9 @@ const WORLD_BUGS_WITHIN: [(&str, &str); 2] = [("leader_restore", "5"), ("level_u
 /// Each of the decisions' planted bugs is found by one of the first so many seeds, by what it breaks.
 const CONTROLLER_BUGS_WITHIN: &str = "16";
 const CONTROLLER_BUGS: [(&str, &str); 4] = [
-    ("silent-pod-replaced", "lives twice"),
-    ("stale-job-trusted", "ended well"),
-    ("claim-uid-ignored", "wrote, and claim"),
+    ("silent-pod-replaced", "is running twice"),
+    ("stale-job-trusted", " succeeded"),
+    ("claim-uid-ignored", "holds the data of claim"),
     ("eviction-forgotten", "healthy pods are left"),
 ];
 
@@ -54,12 +54,12 @@ fn regression_seeds_reproduce_the_leader_restore_bug() {
         let printed = output_text(&output);
         assert!(
             !output.status.success(),
-            "seed {seed} no longer shows it: {printed}"
+            "seed {seed} does not reproduce the bug: {printed}"
         );
         assert!(
             printed.contains("VIOLATES the same state at the same index")
                 || printed.contains("VIOLATES no acknowledged write is lost"),
-            "seed {seed} shows something else: {printed}"
+            "seed {seed} violates a different property: {printed}"
         );
         // Without the bug the same seed holds.
         let output = world(&["--seed", &seed]);
@@ -120,8 +120,8 @@ fn every_planted_bug_of_proxies_is_found_in_a_few_seeds() {
     assert_eq!(output_text(&output).matches(": found by seed").count(), 12);
     for violation in [
         "a request for spiffe",
-        "is not renewed in time",
-        "somebody without an identity has reached",
+        "was not renewed in time",
+        "a client without an identity has reached",
     ] {
         assert!(
             output_text(&output).contains(violation),
@@ -140,7 +140,7 @@ fn every_planted_bug_of_controllers_is_found_in_a_few_seeds() {
         assert!(output.status.success(), "{bug}: {printed}");
         assert!(
             printed.contains(violation),
-            "{bug} is found by something else: {printed}"
+            "{bug} was found through a different violation: {printed}"
         );
     }
     // None was forgotten here.

@@ -42,7 +42,7 @@ impl Server {
     pub fn set_unhealthy(&self, unhealthy: bool) {
         let changed = |current: &mut bool| std::mem::replace(current, unhealthy) != unhealthy;
         if self.unhealthy.send_if_modified(changed) {
-            tracing::info!(server = %self.address, unhealthy, "a server's health has changed");
+            tracing::info!(server = %self.address, unhealthy, "server health changed");
         }
     }
 

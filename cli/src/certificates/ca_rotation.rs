@@ -25,7 +25,12 @@ pub struct Options {
 pub async fn run(options: Options, data: &Path) -> Result<()> {
     let directory = Directory::open(data)?;
     let own = directory.credential("ca")?;
-    let own = own.with_context(|| format!("{} holds no server", data.display()))?;
+    let own = own.with_context(|| {
+        format!(
+            "{} is not the data directory of a server; set --data",
+            data.display()
+        )
+    })?;
     let ca = CertificateAuthority::from_pem(&own.certificate_pem, &own.key_pem)?;
     let now = SystemTime::now();
     let next = if options.finish {
@@ -36,7 +41,8 @@ pub async fn run(options: Options, data: &Path) -> Result<()> {
             .unwrap_or_default();
         if !wait.is_zero() && !options.now {
             bail!(
-                "nodes learn of an authority within the hour: try again in {} min, or restart all of them and add --now",
+                "nodes may not have the new CA yet (they fetch it hourly): try again in {} min, or restart all \
+                 nodes and add --now",
                 wait.as_secs().div_ceil(60)
             );
         }
@@ -61,10 +67,14 @@ pub async fn run(options: Options, data: &Path) -> Result<()> {
         .await?;
     let mut addresses = Vec::new();
     for one in &status.servers {
-        let server = one.server.as_ref().context("a server without a name")?;
+        let server = one
+            .server
+            .as_ref()
+            .context("the cluster status contains a server without a name")?;
         ensure!(
             one.healthy,
-            "{} is not well ({}): every server has to learn of it; start it, or `trireme member remove` it",
+            "{} is unhealthy ({}), but every server must receive the new CA: start it, or remove it with `trireme \
+             member remove`",
             server.name,
             one.message
         );
@@ -76,20 +86,22 @@ pub async fn run(options: Options, data: &Path) -> Result<()> {
         let set = client(vec![address])?;
         set.set_ca(next.certificate_pem().to_owned(), next.key_pem().to_owned())
             .await
-            .with_context(|| format!("telling {name}; try again when it is well"))?;
+            .with_context(|| {
+                format!("failed to update the CA on {name}; try again when it is healthy")
+            })?;
         println!(
-            "{name} certifies by the {} authority",
-            if options.finish { "last" } else { "new" }
+            "{name} issues certificates from the {} CA",
+            if options.finish { "current" } else { "new" }
         );
     }
     if options.finish {
         println!(
-            "what came before is forgotten; kubeconfigs that were copied before are no good any more"
+            "previous CAs are no longer trusted; kubeconfigs copied before the rotation are invalid"
         );
     } else {
         println!(
-            "the old one is believed, too, until `trireme certificates rotate --finish`; take copies of the kubeconfig anew \
-             before"
+            "the previous CA stays trusted until you run `trireme certificates rotate --finish`; replace all \
+             copies of the kubeconfig before that"
         );
     }
     Ok(())

@@ -34,7 +34,10 @@ pub async fn read(client: &Client, kinds: &[&'static Kind], namespace: &str) -> 
         }
     }
     if snapshot.unread.iter().any(|it| it == kinds::NODE.plural()) {
-        bail!("you may not list nodes, and without them nothing can be said about where pods go");
+        bail!(
+            "failed to explain scheduling: you are not allowed to list nodes; request that permission from an \
+             administrator"
+        );
     }
     read_scheduler_config(client, &mut snapshot).await?;
     Ok(snapshot)
@@ -71,7 +74,7 @@ async fn list(
         list => return Ok(Some(list?)),
     };
     let name = kind.plural();
-    tracing::debug!(%forbidden, "listing {name}");
+    tracing::debug!(%forbidden, "failed to list {name} in all namespaces");
     if kind.is_namespaced() {
         options.namespace = Some(namespace.to_owned());
         match client.list(kind, &options).await {
@@ -100,7 +103,7 @@ impl Snapshot {
         match self.unread.as_slice() {
             [] => String::new(),
             unread => format!(
-                "\nYou may not read these, so they count for nothing here: {}\n",
+                "\nIgnored because you are not allowed to read them: {}\n",
                 unread.join(", ")
             ),
         }

@@ -32,7 +32,7 @@ pub fn read(file: &Path, namespace: &str) -> Result<Manifests> {
         true => "standard input".to_owned(),
         false => file.display().to_string(),
     };
-    read.with_context(|| format!("reading {name}"))?;
+    read.with_context(|| format!("failed to read {name}"))?;
     parse(&name, &bytes, namespace)
 }
 
@@ -72,7 +72,7 @@ fn parse(file: &str, bytes: &[u8], namespace: &str) -> Result<Manifests> {
         bail!("{}", errors.join("\n"));
     }
     if manifests.objects.is_empty() && manifests.others.is_empty() {
-        bail!("{file} has no manifests in it");
+        bail!("{file} contains no manifests");
     }
     Ok(manifests)
 }
@@ -86,9 +86,7 @@ impl Manifests {
     ) -> Result<(), Vec<String>> {
         let (version, kind) = (meta::api_version(&object), meta::kind(&object));
         if version.is_empty() || kind.is_empty() {
-            return Err(vec![
-                "apiVersion and kind have to say what it is".to_owned(),
-            ]);
+            return Err(vec!["apiVersion and kind are required".to_owned()]);
         }
         let kinds = Kinds::built_in();
         let found = kinds.find_kind(version, kind);
@@ -162,6 +160,6 @@ mod tests {
         );
         assert!(error_of("a: 1").contains("apiVersion and kind"));
         assert!(error_of("a: [").starts_with("web.yaml, document 1: "));
-        assert_eq!(error_of("# nothing"), "web.yaml has no manifests in it");
+        assert_eq!(error_of("# nothing"), "web.yaml contains no manifests");
     }
 }

@@ -95,7 +95,7 @@ pub fn suggestions(explanation: &Explanation) -> String {
     let help: String = help.map(|line| format!("  {line}\n")).collect();
     match help.is_empty() {
         true => help,
-        false => format!("What would help:\n{help}"),
+        false => format!("Suggestions:\n{help}"),
     }
 }
 

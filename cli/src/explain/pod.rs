@@ -12,7 +12,7 @@ pub async fn run(client: &Client, namespace: &str, name: &str, output: Format) -
     let snapshot = cluster::read(client, &scheduler::required_kinds(), namespace).await?;
     let key = ObjectKey::new(namespace, name);
     let explanation = scheduler::explain(&snapshot.view, &key)
-        .with_context(|| format!("there is no pod {key} at revision {}", snapshot.revision))?;
+        .with_context(|| format!("pod {key} not found at revision {}", snapshot.revision))?;
     match output {
         Format::Text => print!(
             "{}{}",
@@ -28,15 +28,17 @@ fn text(explanation: &Explanation, revision: &str) -> String {
     let pod = &explanation.pod;
     let message = explanation.message.as_deref().unwrap_or_default();
     let state = match (&explanation.node, &explanation.next) {
-        (Some(node), _) => format!("is on {node}; below, how it would be placed again"),
-        (None, Some(next)) if message.is_empty() => {
-            format!("waits for its turn, and goes to {next}")
+        (Some(node), _) => {
+            format!("is on {node}; the scores below show how it would be scheduled now")
         }
-        (None, Some(next)) => format!("waits, and goes to {next}: {message}"),
-        (None, None) => format!("waits: {message}"),
+        (None, Some(next)) if message.is_empty() => {
+            format!("is queued and will be scheduled to {next}")
+        }
+        (None, Some(next)) => format!("is pending and will be scheduled to {next}: {message}"),
+        (None, None) => format!("is pending: {message}"),
     };
     let parts = [
-        format!("{pod} {state}\nDecided at revision {revision}\n"),
+        format!("{pod} {state}\nEvaluated at revision {revision}\n"),
         nodes::scores(explanation),
         nodes::rejections(explanation),
         nodes::suggestions(explanation),

@@ -21,22 +21,26 @@ pub struct Route {
     /// A header, as NAME:VALUE (repeat for more)
     #[arg(long = "header", short = 'H')]
     headers: Vec<String>,
+    /// HTTP method of the request
     #[arg(long = "request", short = 'X', default_value = "GET")]
     method: String,
+    /// Output format
     #[arg(long, short, value_enum, default_value_t = Format::Text)]
     output: Format,
 }
 
 pub async fn run(connection: &Connection, options: Route) -> Result<()> {
-    let (kind, name) = options
-        .from
-        .split_once('/')
-        .with_context(|| format!("--from {:?} is not deploy/NAME or pod/NAME", options.from))?;
+    let (kind, name) = options.from.split_once('/').with_context(|| {
+        format!(
+            "invalid --from {:?}: expected deploy/NAME or pod/NAME",
+            options.from
+        )
+    })?;
     let mut headers = Vec::new();
     for header in &options.headers {
         let (name, value) = header
             .split_once(':')
-            .with_context(|| format!("-H {header:?} is not NAME:VALUE"))?;
+            .with_context(|| format!("invalid -H {header:?}: expected NAME:VALUE"))?;
         headers.push(ExplainHeader {
             name: name.trim().to_owned(),
             value: value.trim().to_owned(),

@@ -45,7 +45,7 @@ pub async fn run(
         let is_known = classes.iter().any(|it| meta::name(it) == class);
         if !class.is_empty() && !is_known {
             let (kind, name) = (kind.kind(), meta::name(object));
-            bail!("{kind} {name}: priorityClassName: there is no PriorityClass {class}");
+            bail!("{kind} {name}: priorityClassName: PriorityClass {class} not found");
         }
     }
     let view = snapshot.view.clone();
@@ -56,10 +56,10 @@ pub async fn run(
             let outlooks: Vec<String> = outlooks.iter().map(text).collect();
             print!("{}", outlooks.join("\n"));
             if !manifests.others.is_empty() {
-                println!("\nNot looked at: {}", manifests.others.join(", "));
+                println!("\nNot evaluated: {}", manifests.others.join(", "));
             }
             print!(
-                "\nDecided at revision {}\n{}",
+                "\nEvaluated at revision {}\n{}",
                 snapshot.revision,
                 snapshot.unreadable_footer()
             );
@@ -127,7 +127,7 @@ fn text(outlook: &Outcome) -> String {
     for pod in outlook.pods.iter().filter(preempts) {
         let victims = pod.in_place_of.join(", ");
         text.push_str(&format!(
-            "  {} in place of {victims}, of lower priority\n",
+            "  {} preempts {victims} (lower priority)\n",
             pod.pod
         ));
     }
@@ -135,8 +135,8 @@ fn text(outlook: &Outcome) -> String {
         let message = obstacle
             .message
             .as_deref()
-            .unwrap_or("its turn has not come");
-        text.push_str(&format!("{} waits: {message}\n", obstacle.pod));
+            .unwrap_or("not yet processed by the scheduler");
+        text.push_str(&format!("{} is pending: {message}\n", obstacle.pod));
         text.push_str(&nodes::rejections(obstacle));
         text.push_str(&nodes::suggestions(obstacle));
     }
@@ -163,8 +163,7 @@ mod tests {
         };
         assert_eq!(
             text(&outlook),
-            "Deployment default/web: 2 pods on a, 1 pod on b\n  \
-             default/web-1 in place of default/old, of lower priority\n"
+            "Deployment default/web: 2 pods on a, 1 pod on b\n  default/web-1 preempts default/old (lower priority)\n"
         );
     }
 

@@ -84,7 +84,9 @@ pub async fn run(
     let closed = sandbox.close().await;
     if shutdown.is_cancelled() && built.is_err() {
         closed?;
-        bail!("interrupted; nothing of it runs, and the next build goes on from here");
+        bail!(
+            "interrupted; the build's processes were stopped, and the next build resumes from the cache"
+        );
     }
     let image = built?;
     closed?;
@@ -102,7 +104,8 @@ pub async fn run(
         && let Some(name) = image.references.iter().find(is_latest)
     {
         println!(
-            "a pod asks the registry of {} for `latest`, unless it has `imagePullPolicy: IfNotPresent`",
+            "note: pods pull {} from its registry because the tag is `latest`, unless they set `imagePullPolicy: \
+             IfNotPresent`",
             short_name(name)
         );
     }

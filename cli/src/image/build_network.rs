@@ -47,7 +47,7 @@ impl NetworkRecord {
     fn write(&self, directory: &Path) -> Result<()> {
         let path = directory.join(FILE);
         trireme_atomic_file::replace_unsynced(&path, &serde_json::to_vec(self)?)
-            .with_context(|| format!("writing {}", path.display()))
+            .with_context(|| format!("failed to write {}", path.display()))
     }
 }
 
@@ -64,7 +64,7 @@ fn namespace(directory: &Path) -> PathBuf {
 }
 
 fn cidr(address: Ipv4Addr) -> Result<Cidr> {
-    Cidr::new(address, PREFIX_LENGTH).context("a prefix length beyond 32")
+    Cidr::new(address, PREFIX_LENGTH).context("prefix length exceeds 32")
 }
 
 /// Makes it; what was begun is in `directory`, for [`remove`].
@@ -120,7 +120,10 @@ fn allocate_subnet(directory: &Path) -> Result<NetworkRecord> {
             return Ok(network);
         }
     }
-    bail!("{} builds run already: let one end", NUMBERS.count())
+    bail!(
+        "{} builds are already running, which is the limit: wait for one to finish",
+        NUMBERS.count()
+    )
 }
 
 /// Removes what [`create`] made, or began to.
@@ -148,7 +151,7 @@ pub fn remove(directory: &Path) -> Result<()> {
             });
         topology::stop_sharing_uplink::<Ipv4Addr>(&network.table(), was_on || needed)?;
     }
-    std::fs::remove_file(&path).with_context(|| format!("removing {}", path.display()))
+    std::fs::remove_file(&path).with_context(|| format!("failed to remove {}", path.display()))
 }
 
 /// The text without resolvers that only this machine itself can ask; `None` where no other is left.

@@ -117,7 +117,7 @@ impl BuildSandbox {
             let missing = trireme_container::missing_controllers();
             if !missing.is_empty() {
                 bail!(
-                    "this machine has no control groups for containers: {}",
+                    "cgroup controllers that containers require are not available on this machine: {}",
                     missing.join(", ")
                 );
             }
@@ -152,7 +152,7 @@ impl BuildSandbox {
         resources.runtime.create_and_start(&spec).await.map_err(|error| {
             let advice = match &error {
                 ContainerError::Start { .. } if spec.args[0] == "/bin/sh" => {
-                    ": the image has no shell, so a program is named with its words in a list, RUN [\"program\", \"word\"]"
+                    ": the image has no shell, so use the exec form, RUN [\"program\", \"argument\"]"
                 }
                 _ => "",
             };
@@ -187,7 +187,7 @@ impl BuildSandbox {
     }
 
     fn show(&self, tail: &mut Tail, log: &Path) -> Result<()> {
-        let text = tail.read(log).context("reading what it prints")?;
+        let text = tail.read(log).context("failed to read the step's output")?;
         if !text.is_empty() {
             self.screen().print_output(&text);
         }
@@ -290,10 +290,10 @@ impl BuildExecutor for BuildSandbox {
                 screen.print(&format!("[{step}/{steps}] {instruction}"));
                 screen.in_heading = true;
             }
-            Progress::Pulling { image } => screen.print_output(&format!("fetching {image}\n")),
+            Progress::Pulling { image } => screen.print_output(&format!("pulling {image}\n")),
             Progress::StepFinished { cached: found } => {
                 if found && screen.in_heading {
-                    screen.print("  (as before)");
+                    screen.print("  (cached)");
                 }
                 screen.end_line();
             }
@@ -343,7 +343,8 @@ impl Tail {
 /// One for each directory: what it makes in control groups has the same name.
 async fn runtime(directory: &Path) -> Result<Runtime> {
     let name = directory.file_name().unwrap_or_default().to_string_lossy();
-    let executable = std::env::current_exe().context("this program's own path")?;
+    let executable =
+        std::env::current_exe().context("failed to get the path of the current executable")?;
     let (shim_binary, shim_args) = shim::program(&executable);
     let config = RuntimeConfig {
         state_dir: directory.to_path_buf(),
@@ -369,7 +370,7 @@ async fn prepare(runtime: &Runtime, directory: &Path) -> Result<(PodSandbox, Bui
     };
     let sandbox = runtime.create_sandbox(&sandbox).await?;
     let uplink = build_network::create(directory).await;
-    let uplink = uplink.context("making a network for it")?;
+    let uplink = uplink.context("failed to create the build network")?;
     for (name, text) in [
         ("hosts", HOSTS),
         ("hostname", POD),
@@ -411,10 +412,12 @@ async fn clean_up_abandoned(directory: &Path) -> Result<()> {
                 Err(error)
             }
         };
-        result = result.and(
-            removed
-                .with_context(|| format!("ending what a killed build left in {}", path.display())),
-        );
+        result = result.and(removed.with_context(|| {
+            format!(
+                "failed to clean up after a killed build in {}",
+                path.display()
+            )
+        }));
     }
     result
 }

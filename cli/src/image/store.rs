@@ -103,7 +103,7 @@ impl LocalStores {
     pub async fn share(&self, image: &Image) -> Result<()> {
         for node in &self.nodes {
             let shared = node.store.share(&self.store, &image.id).await;
-            shared.with_context(|| format!("giving the image to {}", node.name))?;
+            shared.with_context(|| format!("failed to share the image with {}", node.name))?;
         }
         Ok(())
     }
@@ -168,11 +168,11 @@ fn images_of(state: &State) -> Result<PathBuf> {
     let machine = state
         .machines
         .first()
-        .context("a cluster without machines")?;
+        .context("the cluster state lists no machines")?;
     let data = machine
         .data
         .parent()
-        .context("a machine without a directory")?;
+        .context("a machine's data directory has no parent")?;
     Ok(data.join("images"))
 }
 
@@ -220,7 +220,8 @@ async fn share_from(directory: &Path, nodes: Vec<(String, PathBuf)>) -> Result<(
             };
             if image.references.iter().any(lacks) {
                 let shared = store.share(&built, &image.id).await;
-                shared.with_context(|| format!("giving {name} the images that were built"))?;
+                shared
+                    .with_context(|| format!("failed to share locally built images with {name}"))?;
             }
         }
     }

@@ -77,7 +77,9 @@ pub struct Options {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Protocol {
+    /// Incremental (delta) xDS
     Delta,
+    /// State-of-the-world xDS
     StateOfTheWorld,
 }
 
@@ -118,7 +120,7 @@ async fn servers(client: &Client) -> Result<Vec<String>> {
         .filter_map(|status| status.server);
     let addresses: Vec<String> = addresses.map(|server| server.api_address).collect();
     if addresses.is_empty() {
-        bail!("the cluster names no servers");
+        bail!("the cluster status lists no servers; specify them with --server");
     }
     Ok(addresses)
 }
@@ -130,7 +132,7 @@ async fn member(client: &Client, options: &Options, namespace: &str) -> Result<N
             let pod = client.get(kinds::POD, namespace, name).await?;
             let address = pod["status"]["podIP"].as_str();
             let address = address.with_context(|| {
-                format!("pod {namespace}/{name} has no address yet; wait until it runs")
+                format!("pod {namespace}/{name} has no IP address yet; wait until it is running")
             })?;
             let account = pod["spec"]["serviceAccountName"].as_str();
             (
@@ -213,7 +215,7 @@ async fn labels(
     for label in &options.label {
         let (name, value) = label
             .split_once('=')
-            .with_context(|| format!("--label {label:?} is not NAME=VALUE"))?;
+            .with_context(|| format!("invalid --label {label:?}: expected NAME=VALUE"))?;
         labels.insert(name.to_owned(), value.to_owned());
     }
     Ok(labels)
@@ -227,7 +229,7 @@ fn envoy(options: &Options, servers: &[String], member: &NodeIdentity, ca: &str)
     let token_file = options
         .token_file
         .to_str()
-        .context("--token-file is not text")?;
+        .context("--token-file is not valid UTF-8")?;
     let ads = json!({ "ads": {}, "resource_api_version": "V3" });
     Ok(json!({
         "node": {
@@ -284,7 +286,7 @@ fn target(servers: &[String]) -> Result<String> {
     for server in servers {
         let address: SocketAddr = server
             .parse()
-            .with_context(|| format!("server {server:?} is not ADDRESS:PORT"))?;
+            .with_context(|| format!("invalid server {server:?}: expected ADDRESS:PORT"))?;
         addresses.push(address);
     }
     let family = |is: fn(&SocketAddr) -> bool| -> Vec<String> {

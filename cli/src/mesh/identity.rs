@@ -35,13 +35,17 @@ pub struct Options {
     namespace: Option<String>,
     #[command(flatten)]
     place: ClusterFlags,
+    /// Output format
     #[arg(long, short, value_enum, default_value_t = Format::Text)]
     output: Format,
 }
 
 pub async fn run(options: Options) -> Result<()> {
     let name = options.pod.strip_prefix("pod/").unwrap_or(&options.pod);
-    ensure!(!name.contains('/'), "{name:?} is not pod/NAME");
+    ensure!(
+        !name.contains('/'),
+        "invalid argument {name:?}: expected pod/NAME"
+    );
     let connection = options.place.connect()?;
     let client = connection.client()?;
     let namespace = &connection.namespace(options.namespace.as_deref());
@@ -55,8 +59,8 @@ pub async fn run(options: Options) -> Result<()> {
     ensure!(
         has_sidecar
             || conditions.any(|it| it["type"] == ambient::CONDITION && it["status"] == "True"),
-        "pod {namespace}/{name} has no proxy, and so no identity: label its namespace istio-injection=enabled and start it anew, \
-         or label it istio.io/dataplane-mode=ambient"
+        "pod {namespace}/{name} has no proxy and therefore no mesh identity: label its namespace \
+         istio-injection=enabled and restart the pod, or label it istio.io/dataplane-mode=ambient"
     );
     let path = format!("/api/v1/namespaces/{namespace}/pods/{name}");
     let server = client.preferred_server();
@@ -68,9 +72,9 @@ pub async fn run(options: Options) -> Result<()> {
     };
     let reply = tokio::time::timeout(QUERY_TIMEOUT, query).await;
     let reply = reply
-        .context("no answer")
+        .context("timed out")
         .and_then(|it| it)
-        .with_context(|| format!("asking the proxy of pod {namespace}/{name}"))?;
+        .with_context(|| format!("failed to query the proxy of pod {namespace}/{name}"))?;
     let of = |secret: &str, field: &str| -> Vec<Value> {
         let all = reply["certificates"].as_array().into_iter().flatten();
         all.filter_map(|it| it[field].as_array())
@@ -85,7 +89,8 @@ pub async fn run(options: Options) -> Result<()> {
         .and_then(|it| it["subject_alt_names"][0]["uri"].as_str());
     let identity = identity.with_context(|| {
         format!(
-            "the proxy of pod {namespace}/{name} has no certificate yet; a gateway asks for one with its first route"
+            "the proxy of pod {namespace}/{name} has no certificate yet; a gateway only requests one when it gets \
+             its first route"
         )
     })?;
     if matches!(options.output, Format::Json) {
@@ -99,12 +104,12 @@ pub async fn run(options: Options) -> Result<()> {
     for (label, all) in [
         ("certificate", &chain[..1]),
         ("signed by", &chain[1..]),
-        ("believes", &roots[..]),
+        ("trusts", &roots[..]),
     ] {
         for one in all {
             let [serial, from, until] = ["serial_number", "valid_from", "expiration_time"]
                 .map(|it| one[it].as_str().unwrap_or("?"));
-            println!("{label:<12} {serial}, good from {from} until {until}");
+            println!("{label:<12} {serial}, valid from {from} until {until}");
         }
     }
     Ok(())
@@ -210,7 +215,7 @@ async fn read_channels(socket: impl AsyncRead + Unpin, wanted: u8) -> Result<(Ve
 fn parse_certificates(json: &[u8], errors: &[u8]) -> Result<Value> {
     serde_json::from_slice(json).with_context(|| {
         format!(
-            "it names no certificates: {}",
+            "the response contains no certificates: {}",
             String::from_utf8_lossy(errors)
         )
     })

@@ -32,14 +32,14 @@ pub struct Target {
 
 pub fn target(text: &str) -> Result<Target> {
     let named = text.split_once('/').filter(|(_, name)| !name.is_empty());
-    let (kind, name) = named.context("write KIND/NAME, such as deploy/web")?;
+    let (kind, name) = named.context("expected KIND/NAME, such as deploy/web")?;
     let kind = match kind {
         "deploy" | "deployment" | "deployments" => kinds::DEPLOYMENT,
         "sts" | "statefulset" | "statefulsets" => kinds::STATEFUL_SET,
         "ds" | "daemonset" | "daemonsets" => kinds::DAEMON_SET,
         "job" | "jobs" => kinds::JOB,
         "po" | "pod" | "pods" => kinds::POD,
-        _ => bail!("{kind:?} is none of deploy, sts, ds, job and pod"),
+        _ => bail!("unsupported kind {kind:?}: expected deploy, sts, ds, job or pod"),
     };
     Ok(Target {
         kind,
@@ -95,15 +95,15 @@ impl Observer {
         );
         let json = match self.client.page(&path).await {
             Err(error) if error.is_not_found() => {
-                bail!("the server is of a release that shows no traffic; upgrade it")
+                bail!("the server runs a release that does not report traffic; upgrade it")
             }
             json => json?,
         };
         let response: QueryResponse<T> =
-            serde_json::from_slice(&json).context("reading the server's answer")?;
+            serde_json::from_slice(&json).context("failed to parse the server's response")?;
         for (server, reason) in &response.missing {
             if !self.missing.contains(server) {
-                eprintln!("trireme: without the proxies of {server}: {reason}");
+                eprintln!("trireme: results omit the proxies connected to {server}: {reason}");
             }
         }
         self.missing = response.missing.into_keys().collect();

@@ -15,6 +15,7 @@ const COLUMNS: [&str; 4] = ["CDS", "LDS", "EDS", "RDS"];
 pub struct Options {
     #[command(flatten)]
     place: ClusterFlags,
+    /// Output format
     #[arg(long, short, value_enum, default_value_t = Format::Text)]
     output: Format,
 }
@@ -126,7 +127,7 @@ fn text(status: &Status) -> String {
     for workload in &status.workloads {
         for kind in workload.kinds.iter().filter(|kind| !kind.error.is_empty()) {
             out.push_str(&format!(
-                "{} refuses {}: {}\n",
+                "{} rejected {}: {}\n",
                 workload.name, kind.service, kind.error
             ));
         }
@@ -186,10 +187,9 @@ mod tests {
         };
         assert_eq!(
             text(&status(reply)),
-            "NAME            TYPE     CDS     LDS  EDS    RDS   SERVER    VERSION\n\
-             reviews-1.shop  sidecar  SYNCED  -    STALE  NACK  server-1  envoy 1.40.0\n\
-             reviews-1.shop refuses RDS: RDS \"80\": no\n\
-             server server-2: unreachable: no answer\n"
+            "NAME            TYPE     CDS     LDS  EDS    RDS   SERVER    VERSION\nreviews-1.shop  sidecar  \
+             SYNCED  -    STALE  NACK  server-1  envoy 1.40.0\nreviews-1.shop rejected RDS: RDS \"80\": no\nserver \
+             server-2: unreachable: no answer\n"
         );
     }
 }

@@ -31,6 +31,7 @@ pub struct Options {
     /// End after so many
     #[arg(long)]
     count: Option<NonZeroU64>,
+    /// Output format
     #[arg(long, short, value_enum, default_value_t = Format::Text)]
     output: Format,
 }
@@ -39,7 +40,7 @@ pub async fn run(options: Options) -> Result<()> {
     let path = options.path.unwrap_or_default();
     ensure!(
         path.is_empty() || (path.starts_with('/') && !path.contains('?')),
-        "--path {path:?} has to begin with a slash, and to be without a query"
+        "invalid --path {path:?}: it must start with a slash and contain no query string"
     );
     let mut observer = options.scope.observer(options.target.as_ref()).await?;
     let id = rand::random::<u64>().to_string();
@@ -66,7 +67,8 @@ pub async fn run(options: Options) -> Result<()> {
         if proxies.replace(tapped.proxies) != Some(tapped.proxies) {
             match tapped.proxies {
                 0 => eprintln!(
-                    "trireme: waiting for a proxy there; pods get one where their namespace has the label istio-injection=enabled or istio.io/dataplane-mode=ambient"
+                    "trireme: waiting for a proxy to tap; pods get one if their namespace has the label \
+                     istio-injection=enabled or istio.io/dataplane-mode=ambient"
                 ),
                 1 => eprintln!("trireme: tapping 1 proxy"),
                 more => eprintln!("trireme: tapping {more} proxies"),
@@ -84,7 +86,7 @@ pub async fn run(options: Options) -> Result<()> {
         }
         if tapped.skipped > 0 {
             eprintln!(
-                "trireme: up to {} more were left out; narrow it by --path or --failed",
+                "trireme: skipped up to {} more requests; filter with --path or --failed",
                 tapped.skipped
             );
         }

@@ -30,6 +30,7 @@ pub struct Options {
     /// Print one table and end, as where the output is no terminal
     #[arg(long)]
     once: bool,
+    /// Output format
     #[arg(long, short, value_enum, default_value_t = Format::Text)]
     output: Format,
 }
@@ -38,7 +39,7 @@ pub async fn run(options: Options) -> Result<()> {
     let target = options.target.as_ref();
     ensure!(
         target.is_none_or(|it| it.kind != kinds::POD),
-        "figures are by workload, such as deploy/web; `trireme mesh tap` shows one pod's requests"
+        "metrics are aggregated by workload, such as deploy/web; use `trireme mesh tap` for a single pod's requests"
     );
     let mut observer = options.scope.observer(target).await?;
     let is_live =
@@ -111,7 +112,7 @@ fn text(observer: &Observer, traffic: &Traffic) -> String {
     let mut text = match traffic.seconds {
         0 => "Measuring\n".to_owned(),
         seconds if rows.is_empty() => {
-            format!("Nothing has passed a proxy in the last {seconds} s\n")
+            format!("No requests passed through a proxy in the last {seconds} s\n")
         }
         seconds => format!("{}\nIn the last {seconds} s\n", table(&HEADINGS, &rows)),
     };
@@ -123,7 +124,8 @@ fn text(observer: &Observer, traffic: &Traffic) -> String {
         text += &format!("{by} has ejected {} of {of}\n", host.address);
     }
     if traffic.full {
-        text += "There is more than the servers keep; look at one namespace\n";
+        text +=
+            "Results are truncated because there are too many routes; select a single namespace\n";
     }
     text
 }

@@ -65,15 +65,18 @@ impl Renewal {
     /// After so long an absence that the certificate has ended: without another, no server would know this node.
     pub async fn renew_if_expired(&self, shutdown: &CancellationToken) -> Result<()> {
         while self.identity.validity().is_expired(SystemTime::now()) {
-            tracing::warn!("this node's certificate has ended; asking for another");
+            tracing::warn!("the node certificate has expired; requesting a new one");
             match self.renew(None).await {
                 Ok(()) => break,
                 Err(error) if is_permanent(&error) => return Err(error),
-                Err(error) => tracing::warn!(error = format!("{error:#}"), "no certificate yet"),
+                Err(error) => tracing::warn!(
+                    error = format!("{error:#}"),
+                    "failed to renew the expired node certificate; retrying"
+                ),
             }
             tokio::select! {
                 () = tokio::time::sleep(Duration::from_secs(1)) => {}
-                () = shutdown.cancelled() => bail!("stopped before it had a certificate again"),
+                () = shutdown.cancelled() => bail!("stopped before the expired node certificate was renewed"),
             }
         }
         Ok(())
@@ -83,7 +86,10 @@ impl Renewal {
     pub async fn run(self, shutdown: CancellationToken) {
         loop {
             let next = self.fetch_changed_ca().await.unwrap_or_else(|error| {
-                tracing::debug!(error = format!("{error:#}"), "asking for the authority");
+                tracing::debug!(
+                    error = format!("{error:#}"),
+                    "failed to fetch the cluster CA"
+                );
                 None
             });
             let now = SystemTime::now();
@@ -95,7 +101,7 @@ impl Renewal {
                 failed = true;
                 tracing::error!(
                     error = format!("{error:#}"),
-                    "renewing this node's certificate; trying again"
+                    "failed to renew the node certificate; retrying"
                 );
             }
             tokio::select! {
@@ -114,7 +120,7 @@ impl Renewal {
             return Ok(None);
         }
         self.trust.replace(&ca_pem)?;
-        tracing::info!("the cluster has another authority");
+        tracing::info!("the cluster CA has changed");
         Ok(Some(ca_pem))
     }
 
@@ -135,7 +141,7 @@ impl Renewal {
         if let Some(ca_pem) = next {
             self.directory.write("tls/ca.pem", ca_pem)?;
         }
-        tracing::info!("this node's certificate is renewed");
+        tracing::info!("renewed the node certificate");
         Ok(())
     }
 }

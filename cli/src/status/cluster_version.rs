@@ -48,14 +48,17 @@ impl ClusterVersion {
         let agreed = self.agreed;
         if !self.held_back_by.is_empty() {
             let servers = self.held_back_by.join(", ");
-            return format!("Level {agreed}, held back by {servers}");
+            return format!(
+                "Cluster version {agreed}; finalizing the upgrade is blocked by {servers}"
+            );
         }
         match &self.next {
             Some(PendingVersion { level, seconds }) => format!(
-                "Level {agreed}, and {level} in {}: until then servers can go back to the release before",
+                "Cluster version {agreed}; the upgrade to {level} is finalized in {}, and servers can be rolled \
+                 back until then",
                 format_duration(*seconds)
             ),
-            None => format!("Level {agreed}"),
+            None => format!("Cluster version {agreed}"),
         }
     }
 }
@@ -98,14 +101,20 @@ mod tests {
     #[test]
     fn names_servers_that_block_finalization() {
         let old = || server("a", 0, 0);
-        assert_eq!(text(vec![old(), old()]), "Level 1");
+        assert_eq!(text(vec![old(), old()]), "Cluster version 1");
         let new = || server("b", 1, 2);
-        assert_eq!(text(vec![old(), new()]), "Level 1, held back by a");
+        assert_eq!(
+            text(vec![old(), new()]),
+            "Cluster version 1; finalizing the upgrade is blocked by a"
+        );
         let unreachable = ServerStatus {
             pid: 0,
             ..server("c", 0, 0)
         };
-        assert_eq!(text(vec![new(), unreachable]), "Level 1, held back by c");
+        assert_eq!(
+            text(vec![new(), unreachable]),
+            "Cluster version 1; finalizing the upgrade is blocked by c"
+        );
         let leader = ServerStatus {
             role: "leader".to_owned(),
             next_level: 2,
@@ -114,8 +123,11 @@ mod tests {
         };
         assert_eq!(
             text(vec![new(), leader]),
-            "Level 1, and 2 in 59 min: until then servers can go back to the release before"
+            "Cluster version 1; the upgrade to 2 is finalized in 59 min, and servers can be rolled back until then"
         );
-        assert_eq!(text(vec![server("a", 2, 2), server("b", 2, 2)]), "Level 2");
+        assert_eq!(
+            text(vec![server("a", 2, 2), server("b", 2, 2)]),
+            "Cluster version 2"
+        );
     }
 }

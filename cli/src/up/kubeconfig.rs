@@ -92,8 +92,12 @@ fn chown_to_sudo_user(kubeconfig: &Path) -> Result<()> {
     let (Some(user), Some(group)) = (number("SUDO_UID"), number("SUDO_GID")) else {
         return Ok(());
     };
-    std::os::unix::fs::chown(kubeconfig, Some(user), Some(group))
-        .with_context(|| format!("giving {} to user {user}", kubeconfig.display()))
+    std::os::unix::fs::chown(kubeconfig, Some(user), Some(group)).with_context(|| {
+        format!(
+            "failed to change the owner of {} to user {user}",
+            kubeconfig.display()
+        )
+    })
 }
 
 #[cfg(test)]

@@ -62,7 +62,7 @@ const DEFAULT_NODES: u8 = 2;
 
 pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
     if !nix::unistd::geteuid().is_root() {
-        bail!("containers and network namespaces need root: sudo trireme up");
+        bail!("containers and network namespaces require root: run `sudo trireme up`");
     }
     for (option, path) in [
         ("registries", &options.registries),
@@ -76,11 +76,11 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
         }
     }
     std::fs::create_dir_all(&options.data)
-        .with_context(|| format!("creating {}", options.data.display()))?;
+        .with_context(|| format!("failed to create {}", options.data.display()))?;
     let data = options.data.canonicalize()?;
     if State::load(&data)?.is_none() && record::of(&data).is_some() {
         println!(
-            "ending a cluster whose files in {} were deleted",
+            "stopping a cluster whose files in {} were deleted",
             data.display()
         );
         down::remove(&data)?;
@@ -131,10 +131,10 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
         if is_new && shutdown.is_cancelled() {
             println!("interrupted: removing what was started");
             down::remove(&data)?;
-            bail!("interrupted; nothing is left");
+            bail!("interrupted; the cluster was removed");
         }
         bail!(
-            "the cluster is not up: {error:#}\nlogs are in {}; `trireme down --data {}` removes it",
+            "failed to start the cluster: {error:#}\nlogs are in {}; `trireme down --data {}` removes the cluster",
             data.join("logs").display(),
             data.display()
         );
@@ -150,8 +150,8 @@ fn check_size(options: &Options, data: &std::path::Path, state: &State) -> Resul
     if differs(options.servers, servers) || differs(options.nodes, nodes) {
         let data = data.display();
         bail!(
-            "the cluster in {data} has {servers} servers and {nodes} nodes, and keeps them: leave --servers and \
-             --nodes out, or take another --data, or end it with `trireme down --data {data}`"
+            "the cluster in {data} has {servers} servers and {nodes} nodes, and cannot be resized: omit --servers \
+             and --nodes, use another --data, or remove it with `trireme down --data {data}`"
         );
     }
     Ok(())
@@ -166,7 +166,9 @@ async fn start(options: &Options, data: &std::path::Path, state: &mut State) -> 
     state.save(data)?;
     // All machines' directories as one, so that they can go on having links to the same files.
     if let Err(error) = trireme_container::share(data) {
-        report(format!("storage drivers will mount nothing here: {error}"));
+        report(format!(
+            "CSI drivers will not be able to mount volumes: {error}"
+        ));
     }
     report(format!(
         "network: bridge {}, {} machines in {subnet}",
@@ -185,7 +187,7 @@ async fn start(options: &Options, data: &std::path::Path, state: &mut State) -> 
         .servers()
         .find(|machine| machine.data.join("server.json").exists());
     let first = known.or_else(|| state.servers().next());
-    let first = first.context("no servers")?.clone();
+    let first = first.context("the cluster state lists no servers")?.clone();
     let servers: Vec<String> = state
         .servers()
         .map(|machine| SocketAddr::new(machine.address, API_PORT).to_string())
@@ -211,7 +213,7 @@ async fn start(options: &Options, data: &std::path::Path, state: &mut State) -> 
     for name in &names {
         let machine = state
             .machine_mut(name)
-            .context("a machine without a name")?;
+            .context("a machine is missing from the cluster state")?;
         if machine.process.is_some_and(process::ProcessId::is_alive) {
             continue;
         }
@@ -232,9 +234,7 @@ async fn start(options: &Options, data: &std::path::Path, state: &mut State) -> 
             report(format!("{name} at {address}: starting"));
             // The others need its token and its CA, which it makes at its first start.
             ready::token(&first, state).await?;
-            report(format!(
-                "{name}: has made the cluster's authority and token"
-            ));
+            report(format!("{name}: created the cluster CA and join token"));
         }
     }
     report(format!("{} machines are starting and joining", names.len()));
@@ -258,13 +258,13 @@ async fn start(options: &Options, data: &std::path::Path, state: &mut State) -> 
     if !options.no_sample && state.nodes().next().is_some() {
         sample::apply(&client, state).await?;
         sample::wait(&client, state, &report).await?;
-        report("sample: deployment and service hello serve".to_owned());
+        report("sample: deployment and service hello are ready".to_owned());
     }
     let mut gateway = None;
     if state.nodes().next().is_some() {
         gateway = gateway::wait(&client, state, &report).await?;
         if let Some(url) = &gateway {
-            report(format!("gateway: istio-ingressgateway serves at {url}"));
+            report(format!("gateway: istio-ingressgateway is serving at {url}"));
         }
     }
     let seconds = begin.elapsed().as_secs_f64();
@@ -272,7 +272,8 @@ async fn start(options: &Options, data: &std::path::Path, state: &mut State) -> 
     println!("\n{}", status::text(&summary));
     if let Some(url) = gateway {
         println!(
-            "ingress gateway: {url} (a Gateway with selector istio: ingressgateway and a VirtualService lead on from there)"
+            "ingress gateway: {url} (route traffic from it with a Gateway that selects istio: ingressgateway and a \
+             VirtualService)"
         );
     }
     println!(
@@ -347,11 +348,14 @@ fn print_next_steps(data: &std::path::Path, state: &State, no_sample: bool) {
     // One of two is no majority.
     if state.servers().count() > 2 {
         println!(
-            "  kill -9 <PID of the leader above>; {program} status --data {}    # it sails on",
+            "  kill -9 <PID of the leader above>; {program} status --data {}    # the cluster stays available",
             data.display()
         );
     } else {
         println!("  {program} status --data {}", data.display());
     }
-    println!("\n`{program} down --data {}` ends it.", data.display());
+    println!(
+        "\n`{program} down --data {}` stops and removes the cluster.",
+        data.display()
+    );
 }

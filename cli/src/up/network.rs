@@ -97,7 +97,7 @@ pub fn allocate(data: &Path, servers: u8, nodes: u8, pod_cidrs: &str) -> Result<
     }
     // Written down before it is made: `down` can then remove what a killed `up` left.
     state.save(data)?;
-    create_bridge(&state).context("making the bridge between the machines")?;
+    create_bridge(&state).context("failed to create the cluster's bridge")?;
     Ok(state)
 }
 
@@ -153,8 +153,8 @@ pub fn reclaim(state: &State, data: &Path) -> Result<()> {
     let _lock = lock()?;
     if let Some(other) = record::successor(state, data) {
         bail!(
-            "the machines in {} have addresses of {}, which the cluster in {other} has by now: end that \
-             one with `trireme down --data {other}`, or this one with `trireme down --data {0}`",
+            "the machines in {} have addresses in {}, which the cluster in {other} now uses: remove that cluster \
+             with `trireme down --data {other}`, or this one with `trireme down --data {0}`",
             data.display(),
             subnets(state)?,
             other = other.display()
@@ -176,10 +176,11 @@ pub fn connect(state: &State) -> Result<()> {
         }
         topology::delete_link(&machine.link)?;
         topology::delete_namespace(&machine.namespace)?;
-        topology::create_namespace(&machine.namespace)
-            .with_context(|| format!("making the namespace of {}", machine.name))?;
+        topology::create_namespace(&machine.namespace).with_context(|| {
+            format!("failed to create the network namespace of {}", machine.name)
+        })?;
         connect_machine(state, machine)
-            .with_context(|| format!("connecting {} to {}", machine.name, state.bridge))?;
+            .with_context(|| format!("failed to connect {} to {}", machine.name, state.bridge))?;
     }
     Ok(())
 }
@@ -249,17 +250,17 @@ pub fn subnets(state: &State) -> Result<String> {
 /// On a directory that every machine has, so that no file is left of it.
 pub fn lock() -> Result<nix::fcntl::Flock<File>> {
     let path = Path::new("/run");
-    let file = File::open(path).with_context(|| format!("opening {}", path.display()))?;
+    let file = File::open(path).with_context(|| format!("failed to open {}", path.display()))?;
     nix::fcntl::Flock::lock(file, nix::fcntl::FlockArg::LockExclusive)
         .map_err(|(_, error)| error)
-        .with_context(|| format!("locking {}", path.display()))
+        .with_context(|| format!("failed to lock {}", path.display()))
 }
 
 fn free_subnet() -> Result<u8> {
     // A cluster that is being removed has its number to the end, though its bridge is gone.
     let recorded: Vec<String> = record::all().into_iter().map(|it| it.state.id).collect();
     let taken: Vec<Ipv4Addr> = nix::ifaddrs::getifaddrs()
-        .context("listing this machine's addresses")?
+        .context("failed to list this machine's addresses")?
         .filter_map(|interface| {
             interface
                 .address?
@@ -278,7 +279,8 @@ fn free_subnet() -> Result<u8> {
                 && !recorded.contains(&format!("t{number}"))
                 && !topology::link_exists(&bridge).unwrap_or(true)
         })
-        .context("all of 10.89.1.0/24 to 10.89.250.0/24 are in use on this machine; end a cluster with `trireme down`")
+        .context("all subnets from 10.89.1.0/24 to 10.89.250.0/24 are in use on this machine; remove a cluster with \
+             `trireme down`")
 }
 
 /// Each cluster's number has a first choice of its own: a port is taken only when all its machines run, and until then
@@ -301,5 +303,5 @@ fn cidr<A: Address>(address: A) -> Result<Cidr<A>> {
         IpAddr::V4(_) => PREFIX_LENGTH,
         IpAddr::V6(_) => PREFIX_LENGTH_IPV6,
     };
-    Cidr::new(address, prefix).context("a prefix that is longer than an address")
+    Cidr::new(address, prefix).context("the prefix length exceeds the address length")
 }

@@ -70,19 +70,19 @@ fn node_problems(node: &Value, data: &str) -> Vec<String> {
         let disk = format!("free space or inodes on the disk of {data}");
         let advice = match pressure {
             "DiskPressure" => &*disk,
-            "MemoryPressure" => "free memory on this machine, or take fewer nodes",
-            "PIDPressure" => "end processes, or raise kernel.pid_max and kernel.threads-max",
-            _ => "the node's log says what its network lacks",
+            "MemoryPressure" => "free memory on this machine, or run fewer nodes",
+            "PIDPressure" => "stop some processes, or raise kernel.pid_max and kernel.threads-max",
+            _ => "see the node's log for the network error",
         };
         all.push(line(&object, pressure, text(&found["message"]), advice));
     }
     if !is_ready(node) {
         let ready = condition(node, "Ready").unwrap_or(&Value::Null);
-        let advice = "the node's log says why";
+        let advice = "see the node's log for the cause";
         all.push(line(&object, "not Ready", text(&ready["message"]), advice));
     }
     if node["spec"]["unschedulable"] == true {
-        let advice = format!("`kubectl uncordon {name}` lets pods onto it");
+        let advice = format!("`kubectl uncordon {name}` makes it schedulable");
         all.push(line(&object, "cordoned", "", &advice));
     }
     all
@@ -118,13 +118,13 @@ fn pod_problems(pod: &Value) -> Vec<String> {
         let (reason, message) = (text(&waiting["reason"]), text(&waiting["message"]));
         if reason == "CrashLoopBackOff" {
             let message = with_exit_code(message, last);
-            let advice = format!("`{logs} --previous` shows what it wrote");
+            let advice = format!("`{logs} --previous` shows its output");
             all.push(line(&object, reason, &message, &advice));
         } else if !reason.is_empty() && !STARTING_REASONS.contains(&reason) {
             let advice = image_pull_advice(reason).unwrap_or(&describe);
             all.push(line(&object, reason, message, advice));
         } else if terminated.is_object() && terminated["exitCode"] != 0 {
-            let advice = format!("`{logs}` shows what it wrote");
+            let advice = format!("`{logs}` shows its output");
             let message = with_exit_code(text(&terminated["message"]), terminated);
             all.push(line(
                 &object,
@@ -133,8 +133,8 @@ fn pod_problems(pod: &Value) -> Vec<String> {
                 &advice,
             ));
         } else if state["running"].is_object() && container["ready"] == false {
-            let advice = format!("`{logs}` shows what it writes, {describe}");
-            let message = "it runs, and its probes have not passed";
+            let advice = format!("`{logs}` shows its output, {describe}");
+            let message = "it is running, but its probes have not passed";
             all.push(line(&object, "not ready", message, &advice));
         }
     }
@@ -154,15 +154,15 @@ fn scheduling_advice(message: &str) -> &'static str {
     if message.contains("no nodes available") || message.contains("0/0 nodes") {
         "the cluster has no node yet: `trireme up --nodes 1`"
     } else if message.contains("-pressure") {
-        "free what the nodes lack"
+        "relieve the resource pressure on the nodes"
     } else if message.contains("not-ready") || message.contains("unreachable") {
-        "the nodes' logs say why they are not ready"
+        "see the nodes' logs for why they are not ready"
     } else if message.contains("Insufficient") || message.contains("Too many pods") {
-        "delete pods, lower their requests, or take more nodes"
+        "delete pods, lower their requests, or add nodes"
     } else if message.contains("were unschedulable") {
-        "`kubectl uncordon NODE` lets pods onto it"
+        "`kubectl uncordon NODE` makes a node schedulable"
     } else {
-        "the nodes do not have what the pod asks for (labels, taints, ports): `kubectl describe nodes`"
+        "no node satisfies the pod's constraints (labels, taints, ports): see `kubectl describe nodes`"
     }
 }
 
@@ -170,10 +170,11 @@ fn scheduling_advice(message: &str) -> &'static str {
 fn image_pull_advice(reason: &str) -> Option<&'static str> {
     match reason {
         "ErrImagePull" | "ImagePullBackOff" => Some(
-            "check the image's name and that its registry can be reached; mirrors and credentials are given by --registries FILE",
+            "check the image name and that its registry is reachable; configure mirrors and credentials with \
+             --registries FILE",
         ),
-        "InvalidImageName" => Some("correct the image's name"),
-        "ErrImageNeverPull" => Some("imagePullPolicy is Never and the node does not have it"),
+        "InvalidImageName" => Some("correct the image name"),
+        "ErrImageNeverPull" => Some("imagePullPolicy is Never and the image is not on the node"),
         _ => None,
     }
 }
@@ -210,7 +211,9 @@ mod tests {
         let full = "0/2 nodes are available: 2 node(s) had untolerated taint {node.kubernetes.io/disk-pressure: }.";
         assert_eq!(
             unscheduled(full),
-            format!("pod default/hello-1: Unschedulable: {full}; free what the nodes lack")
+            format!(
+                "pod default/hello-1: Unschedulable: {full}; relieve the resource pressure on the nodes"
+            )
         );
         for (message, advice) in [
             (
@@ -266,7 +269,7 @@ mod tests {
         assert_eq!(
             one(&status),
             "pod default/hello-1, container hello: CrashLoopBackOff: back-off 10s restarting (exit code 137); \
-             `kubectl logs -n default hello-1 -c hello --previous` shows what it wrote"
+             `kubectl logs -n default hello-1 -c hello --previous` shows its output"
         );
         let terminated = json!({"terminated": {"exitCode": 2, "reason": "Error"}});
         let reported = one(&in_state(&terminated, false));
@@ -316,8 +319,8 @@ mod tests {
         assert_eq!(
             reasons(&[], &[silent, cordoned], DATA),
             [
-                "node node-1: not Ready: stopped posting; the node's log says why",
-                "node node-1: cordoned; `kubectl uncordon node-1` lets pods onto it",
+                "node node-1: not Ready: stopped posting; see the node's log for the cause",
+                "node node-1: cordoned; `kubectl uncordon node-1` makes it schedulable",
             ]
         );
         let many = vec![waiting; MAX_REASONS + 2];

@@ -98,17 +98,20 @@ impl ProcessId {
 /// Starts this same program with `arguments` inside a network namespace, in a session of its own,
 /// with its output appended to `log`.
 pub fn start(arguments: &[String], namespace: Option<&Path>, log: &Path) -> Result<ProcessId> {
-    let program = std::env::current_exe().context("finding this program's own file")?;
+    let program =
+        std::env::current_exe().context("failed to get the path of the current executable")?;
     if let Some(parent) = log.parent() {
         std::fs::create_dir_all(parent)
-            .with_context(|| format!("creating {}", parent.display()))?;
+            .with_context(|| format!("failed to create {}", parent.display()))?;
     }
     let output = File::options()
         .create(true)
         .append(true)
         .open(log)
-        .with_context(|| format!("opening the log {}", log.display()))?;
-    let errors = output.try_clone().context("duplicating the log's handle")?;
+        .with_context(|| format!("failed to open the log {}", log.display()))?;
+    let errors = output
+        .try_clone()
+        .context("failed to duplicate the log's file descriptor")?;
     let mut command = Command::new(&program);
     command
         .args(arguments)
@@ -127,12 +130,12 @@ pub fn start(arguments: &[String], namespace: Option<&Path>, log: &Path) -> Resu
         Some(path) => trireme_network::spawn_in_netns(&mut command, path)?,
         None => command
             .spawn()
-            .with_context(|| format!("starting {}", program.display()))?,
+            .with_context(|| format!("failed to start {}", program.display()))?,
     };
-    let pid = i32::try_from(child.id()).context("a process number beyond i32")?;
+    let pid = i32::try_from(child.id()).context("the PID does not fit in an i32")?;
     ProcessId::of(pid).with_context(|| {
         format!(
-            "`trireme {}` ended at once; its last words are in {}",
+            "`trireme {}` exited immediately; see its log in {}",
             arguments.join(" "),
             log.display()
         )
@@ -199,11 +202,11 @@ mod tests {
         };
         let deadline = Instant::now() + Duration::from_secs(10);
         while !stat_text(pid).is_some_and(|stat| stat.starts_with('Z')) {
-            assert!(Instant::now() < deadline, "its first thread has not ended");
+            assert!(Instant::now() < deadline, "the main thread did not exit");
             std::thread::yield_now();
         }
-        let process = ProcessId::of(pid).expect("its number is taken");
-        assert!(process.is_alive(), "a thread of it still runs");
+        let process = ProcessId::of(pid).expect("the PID should still exist");
+        assert!(process.is_alive(), "one thread is still running");
         process.end(Duration::ZERO);
         assert!(!process.is_alive());
     }
@@ -218,7 +221,7 @@ mod tests {
         // The trap is set once the shell has spoken.
         let mut line = [0_u8; 1];
         std::io::Read::read_exact(child.stdout.as_mut().expect("piped"), &mut line)
-            .expect("a line");
+            .expect("the shell should print a line");
         let process = ProcessId::of(i32::try_from(child.id()).expect("fits")).expect("alive");
         process.end(Duration::from_millis(50));
         assert!(!process.is_alive());

@@ -43,7 +43,7 @@ pub async fn until(
         for machine in &state.machines {
             if machine.process.is_some_and(|process| !process.is_alive()) {
                 bail!(
-                    "{} has ended; the end of {}:\n{}",
+                    "{} has exited; the last lines of {}:\n{}",
                     machine.name,
                     machine.log.display(),
                     tail(&machine.log, TAIL_LINES)
@@ -51,10 +51,7 @@ pub async fn until(
             }
         }
         if Instant::now() > deadline {
-            bail!(
-                "after {} s still waiting: {missing}",
-                READY_TIMEOUT.as_secs()
-            );
+            bail!("timed out after {} s: {missing}", READY_TIMEOUT.as_secs());
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -85,7 +82,7 @@ pub async fn servers(client: &Client, state: &State, report: &impl Fn(String)) -
     let mut reported = 0;
     until(state, async || {
         let Ok(status) = client.cluster_status().await else {
-            return Ok(Some("no server answers yet".to_owned()));
+            return Ok(Some("no server is reachable yet".to_owned()));
         };
         let count = status
             .servers
@@ -110,7 +107,7 @@ pub async fn nodes(
     let mut reported = 0;
     until(state, async || {
         let Ok(list) = client.list(kinds::NODE, &ListOptions::default()).await else {
-            return Ok(Some("no server answers about nodes".to_owned()));
+            return Ok(Some("failed to list nodes".to_owned()));
         };
         let has_fresh_heartbeat = |node: &Value| {
             let name = node["metadata"]["name"].as_str().unwrap_or_default();
@@ -130,9 +127,9 @@ pub async fn accepts(state: &State, address: SocketAddr) -> Result<()> {
         let cause = match tokio::time::timeout(CONNECT_TIMEOUT, connecting).await {
             Ok(Ok(_)) => return Ok(None),
             Ok(Err(error)) => error.to_string(),
-            Err(_) => "no answer".to_owned(),
+            Err(_) => "connection timed out".to_owned(),
         };
-        Ok(Some(format!("{address} takes no connections: {cause}")))
+        Ok(Some(format!("failed to connect to {address}: {cause}")))
     })
     .await
 }
@@ -171,7 +168,7 @@ pub async fn deployment(
             reasons = pods_reasons(client, state, &deployment).await;
             if begin.elapsed() > REPORT_DELAY {
                 for reason in reasons.iter().filter(|reason| !reported.contains(*reason)) {
-                    report(format!("{namespace}/{name} waits: {reason}"));
+                    report(format!("waiting for {namespace}/{name}: {reason}"));
                 }
                 reported.clone_from(&reasons);
             }
@@ -219,7 +216,7 @@ async fn pods_reasons(client: &Client, state: &State, deployment: &Value) -> Vec
         && failure["status"] == "True"
     {
         let message = failure["message"].as_str().unwrap_or_default();
-        all.insert(0, format!("its pods are refused: {message}"));
+        all.insert(0, format!("failed to create its pods: {message}"));
     }
     all
 }

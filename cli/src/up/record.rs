@@ -63,7 +63,8 @@ pub fn write(state: &State) -> Result<()> {
 }
 
 fn write_in(records: &Path, state: &State) -> Result<()> {
-    std::fs::create_dir_all(records).with_context(|| format!("creating {}", records.display()))?;
+    std::fs::create_dir_all(records)
+        .with_context(|| format!("failed to create {}", records.display()))?;
     state.write(&path(records, state))
 }
 

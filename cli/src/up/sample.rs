@@ -66,7 +66,7 @@ pub async fn apply(client: &Client, state: &State) -> Result<()> {
                 Ok(_) => Ok(None),
                 // The leader may change while it is written; to apply again does no harm.
                 Err(error) if error.is_transient() || error.is_outcome_unknown() => Ok(Some(
-                    format!("{} {NAME} is not written: {error}", kind.kind()),
+                    format!("failed to apply {} {NAME}: {error}", kind.kind()),
                 )),
                 Err(error) => Err(error.into()),
             }

@@ -81,13 +81,14 @@ pub struct State {
 
 /// Keeps other `up`s and `down`s from the cluster in `data` until it is dropped.
 pub fn lock(data: &Path) -> Result<Flock<File>> {
-    let directory = File::open(data).with_context(|| format!("opening {}", data.display()))?;
+    let directory =
+        File::open(data).with_context(|| format!("failed to open {}", data.display()))?;
     Flock::lock(directory, FlockArg::LockExclusiveNonblock).map_err(|(_, error)| match error {
         Errno::EWOULDBLOCK => anyhow::anyhow!(
-            "another `trireme up` or `trireme down` is at work in {}: let it end, or interrupt it",
+            "another `trireme up` or `trireme down` is running in {}: wait for it to finish, or interrupt it",
             data.display()
         ),
-        other => anyhow::anyhow!("locking {}: {other}", data.display()),
+        other => anyhow::anyhow!("failed to lock {}: {other}", data.display()),
     })
 }
 
@@ -97,7 +98,7 @@ impl State {
         let text = match std::fs::read_to_string(&path) {
             Ok(text) => text,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(error).context(format!("reading {}", path.display())),
+            Err(error) => return Err(error).context(format!("failed to read {}", path.display())),
         };
         let state = serde_json::from_str(&text).with_context(|| {
             format!(
@@ -118,7 +119,7 @@ impl State {
     pub fn write(&self, path: &Path) -> Result<()> {
         let text = serde_json::to_vec_pretty(self)?;
         trireme_atomic_file::replace(path, &text)
-            .with_context(|| format!("writing {}", path.display()))
+            .with_context(|| format!("failed to write {}", path.display()))
     }
 
     pub fn servers(&self) -> impl Iterator<Item = &Machine> {
@@ -149,8 +150,8 @@ mod tests {
         let data = tempfile::tempdir().expect("directory");
         let first = lock(data.path()).expect("free");
         let error = lock(data.path()).expect_err("taken").to_string();
-        assert!(error.contains("is at work in"), "{error}");
+        assert!(error.contains("is running in"), "{error}");
         drop(first);
-        lock(data.path()).expect("free again");
+        lock(data.path()).expect("the lock should be released");
     }
 }

@@ -20,7 +20,7 @@ const JUMP_INTERVAL: Duration = Duration::from_secs(1);
 
 pub fn jumps(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<ActiveFault>> {
     if !Path::new(LIBRARY).exists() {
-        println!("clock: not run: {LIBRARY} is missing (package libfaketime)");
+        println!("clock: skipped: {LIBRARY} is missing (install the libfaketime package)");
         return Ok(None);
     }
     let name = follower(machines, random)?;
@@ -54,7 +54,7 @@ pub fn jumps(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<Acti
     Ok(Some(ActiveFault::new(name.clone(), move |machines| {
         stopped.store(true, Ordering::SeqCst);
         let jumped = jumping.join();
-        jumped.map_err(|_| anyhow::anyhow!("the jumping thread panicked"))??;
+        jumped.map_err(|_| anyhow::anyhow!("clock skew thread panicked"))??;
         let program = &machines.program;
         let pid = machines.cluster.replace(&name, program, Signal::SIGTERM)?;
         machines.members.wait_until_serving(pid)

@@ -56,7 +56,7 @@ impl Disks {
 
     fn of(&self, server: &str) -> Result<&PathBuf> {
         let found = self.0.iter().find(|path| path.ends_with(server));
-        found.with_context(|| format!("{server} has no disk of ours"))
+        found.with_context(|| format!("no test disk is mounted for {server}"))
     }
 
     /// A new disk in the place of a server's.
@@ -129,6 +129,6 @@ pub fn slow(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<Activ
     Ok(Some(ActiveFault::new(name, move |_| {
         stopped.store(true, Ordering::SeqCst);
         let stalled = stalling.join();
-        stalled.map_err(|_| anyhow::anyhow!("the stalling thread panicked"))?
+        stalled.map_err(|_| anyhow::anyhow!("disk stall thread panicked"))?
     })))
 }

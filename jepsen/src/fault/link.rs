@@ -177,7 +177,7 @@ fn reset(namespace: &Path) -> Result<()> {
     command.arg(format!(":{PEER_PORT}"));
     command.stdout(std::process::Stdio::null());
     let status = trireme_network::spawn_in_netns(&mut command, namespace)?.wait()?;
-    ensure!(status.success(), "ss --kill: {status}");
+    ensure!(status.success(), "ss --kill failed: {status}");
     Ok(())
 }
 
@@ -195,7 +195,7 @@ fn degrade(
             let address = machines.address(other)?;
             let to: SocketAddr = format!("{address}:{PEER_PORT}")
                 .parse()
-                .context("a server's address")?;
+                .context("invalid server address")?;
             let relay = Relay::start(&namespace, to, quality, random.random())?;
             redirections.push_str(&format!(
                 "meta mark != {MARK} ip daddr {address} tcp dport {PEER_PORT} redirect to :{}; ",

@@ -33,7 +33,7 @@ pub(super) fn nft(namespace: &Path, script: &str) -> Result<()> {
     let output = child.wait_with_output()?;
     ensure!(
         output.status.success(),
-        "nft: {}",
+        "nft failed: {}",
         String::from_utf8_lossy(&output.stderr)
     );
     Ok(())
@@ -134,11 +134,11 @@ pub fn bridge(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<Act
     let mut servers = machines.servers.clone();
     servers.shuffle(random);
     let [one, other, ..] = servers.as_slice() else {
-        println!("bridge: not run: it takes three servers");
+        println!("bridge: skipped: requires three servers");
         return Ok(None);
     };
     let rules = rules(machines, &[(one, vec![other]), (other, vec![one])])?;
-    partition(format!("{one} and {other} apart"), rules)
+    partition(format!("{one} partitioned from {other}"), rules)
 }
 
 pub fn flap(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<ActiveFault>> {
@@ -162,6 +162,6 @@ pub fn flap(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<Activ
         stopped.store(true, Ordering::SeqCst);
         let flapped = flapping.join();
         remove_rules(&rules)?;
-        flapped.map_err(|_| anyhow::anyhow!("the flapping thread panicked"))?
+        flapped.map_err(|_| anyhow::anyhow!("link flapping thread panicked"))?
     })))
 }

@@ -24,7 +24,9 @@ pub fn lose(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<Activ
     let name = random_machine(&machines.nodes, random)?;
     let args = machines.cluster.stop_machine(&name, Signal::SIGKILL)?;
     let mut after = args.iter().skip_while(|arg| *arg != "--cgroup-root");
-    let root = after.nth(1).context("its agent is told no --cgroup-root")?;
+    let root = after
+        .nth(1)
+        .context("node agent has no --cgroup-root argument")?;
     trireme_container::Cgroup::new(root.clone()).kill();
     Ok(Some(ActiveFault::new(name.clone(), move |machines| {
         let program = &machines.program;

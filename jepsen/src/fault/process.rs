@@ -56,7 +56,7 @@ pub fn pause_leader(machines: &Machines, _: &mut ChaCha8Rng) -> Result<Option<Ac
 /// Every server, the leader last, as an operator upgrades a cluster.
 pub fn upgrade(machines: &Machines, _: &mut ChaCha8Rng) -> Result<Option<ActiveFault>> {
     if machines.older.is_none() {
-        println!("upgrade: not run: there is no released program to begin with");
+        println!("upgrade: skipped: no released binary to upgrade from");
         return Ok(None);
     }
     let mut names = machines.members.leader_first()?;
@@ -77,7 +77,7 @@ pub fn replace(machines: &Machines, _: &mut ChaCha8Rng) -> Result<Option<ActiveF
     // The one that began the cluster keeps the administrator's credentials, and is started by other words.
     let names = machines.members.leader_first()?;
     let Some(name) = names.into_iter().rfind(|name| name != "server-1") else {
-        println!("replace: not run: there is one server");
+        println!("replace: skipped: the cluster has only one server");
         return Ok(None);
     };
     let args = machines.cluster.stop_machine(&name, Signal::SIGKILL)?;

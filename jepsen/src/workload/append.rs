@@ -37,7 +37,7 @@ impl Workload for Append {
     }
 
     fn about(&self) -> &'static str {
-        "lists that grow: every read shows a beginning of one list, with all that was acknowledged"
+        "list append: every read is a prefix of one list and includes all acknowledged appends"
     }
 
     async fn prepare(&self, client: &mut Client, namespace: &str) -> Result<()> {

@@ -34,7 +34,7 @@ impl Workload for Counter {
     }
 
     fn about(&self) -> &'static str {
-        "additions by resourceVersion: none is lost or done twice"
+        "increments conditional on resourceVersion: none is lost or applied twice"
     }
 
     async fn prepare(&self, client: &mut Client, namespace: &str) -> Result<()> {

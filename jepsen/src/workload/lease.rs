@@ -145,7 +145,7 @@ impl Workload for Lease {
     }
 
     fn about(&self) -> &'static str {
-        "a Lease with fencing tokens: one holder at a time, and no older one's write after a newer one's"
+        "Lease with fencing tokens: one holder at a time, and no write from a stale holder succeeds"
     }
 
     fn clients(&self) -> usize {
@@ -201,7 +201,7 @@ impl Workload for Lease {
                         .await
                 }
                 None => {
-                    let cause = "it was not given".to_owned();
+                    let cause = "lease was not acquired".to_owned();
                     worker.process.info("hold", NAME, token.into(), cause);
                 }
             }
@@ -217,7 +217,9 @@ impl Workload for Lease {
             if operation.f == "hold" {
                 match serde_json::from_value::<Tenure>(operation.output) {
                     Ok(tenure) => tenures.push(tenure),
-                    Err(error) => return Verdict::Unknown(format!("a tenure: {error}")),
+                    Err(error) => {
+                        return Verdict::Unknown(format!("invalid tenure in the history: {error}"));
+                    }
                 }
             } else if let (Some(token), Some(revision)) =
                 (operation.output[0].as_u64(), operation.output[1].as_u64())
@@ -226,7 +228,7 @@ impl Workload for Lease {
             }
         }
         if tenures.is_empty() {
-            return Verdict::Unknown("nobody ever held the lease".into());
+            return Verdict::Unknown("no client acquired the lease".into());
         }
         match fencing::check(&tenures, &guarded) {
             Ok(()) => Verdict::Valid(format!("{} holders; {}", tenures.len(), summarize(events))),

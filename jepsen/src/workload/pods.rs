@@ -166,7 +166,7 @@ impl Workload for Pods {
     }
 
     fn about(&self) -> &'static str {
-        "a Deployment that changes: no pod lives twice, or again after its end (nodes on this machine)"
+        "Deployment updates: no pod runs twice at once or restarts after deletion (local nodes only)"
     }
 
     fn is_local(&self) -> bool {
@@ -229,11 +229,11 @@ impl Workload for Pods {
             }
         }
         if seen_lives.is_empty() {
-            return Verdict::Unknown("no pod of it ran on this machine".into());
+            return Verdict::Unknown("none of the workload's pods ran on this host".into());
         }
         match pod_lifetime::check(&seen_lives, &gone) {
             Ok(()) => Verdict::Valid(format!(
-                "{} containers seen, {} pods deleted; {}",
+                "{} containers observed, {} pods deleted; {}",
                 seen_lives.len(),
                 gone.len(),
                 summarize(events)

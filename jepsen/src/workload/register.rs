@@ -41,9 +41,9 @@ impl Workload for Register {
 
     fn about(&self) -> &'static str {
         if self.swaps {
-            "compare-and-swap by JSON patches with a test, and reads: linearizable"
+            "compare-and-swap (JSON Patch with test) and reads are linearizable"
         } else {
-            "unconditional writes and reads: linearizable"
+            "unconditional writes and reads are linearizable"
         }
     }
 
@@ -137,9 +137,7 @@ impl Workload for Register {
                 })
                 .collect();
             let Some(operations) = operations else {
-                return Verdict::Unknown(format!(
-                    "{key}: the history has values that are no numbers"
-                ));
+                return Verdict::Unknown(format!("{key}: the history contains non-numeric values"));
             };
             match linearizability::check_key(&key, &operations, Some(0)) {
                 Ok(()) => {}

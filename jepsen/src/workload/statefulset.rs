@@ -89,7 +89,7 @@ impl Workload for StatefulSet {
     }
 
     fn about(&self) -> &'static str {
-        "a StatefulSet that changes: no pod's name lives twice, and all come back (nodes on this machine)"
+        "StatefulSet updates: at most one pod runs per name, and all pods recover (local nodes only)"
     }
 
     fn is_local(&self) -> bool {
@@ -145,7 +145,7 @@ impl Workload for StatefulSet {
         }
         let path = format!("{}/{NAME}", sets(&worker.namespace));
         let end = Instant::now() + RECOVERY_TIMEOUT;
-        let mut last = "nobody answered".to_owned();
+        let mut last = "no server responded".to_owned();
         worker.process.invoke("return", "", Value::Null);
         while Instant::now() < end {
             // Asked for each time: the last answer may have been lost.
@@ -177,7 +177,7 @@ impl Workload for StatefulSet {
             }
         }
         if found.is_empty() {
-            return Verdict::Unknown("no pod of it ran on this machine".into());
+            return Verdict::Unknown("none of the workload's pods ran on this host".into());
         }
         // By their names here: whatever the API says, each has one life at a time.
         if let Err(violation) = pod_lifetime::check(&found, &[]) {
@@ -189,10 +189,10 @@ impl Workload for StatefulSet {
                 .find(|event| event.f == "return" && !event.error.is_empty());
             let status = failure.map_or("", |event| event.error.as_str());
             let limit = RECOVERY_TIMEOUT.as_secs();
-            return Verdict::Invalid(format!("not all pods are back within {limit} s: {status}"));
+            return Verdict::Invalid(format!("not all pods recovered within {limit} s: {status}"));
         }
         Verdict::Valid(format!(
-            "{} containers seen, all pods are back; {}",
+            "{} containers observed, all pods recovered; {}",
             found.len(),
             summarize(events)
         ))
@@ -230,7 +230,7 @@ mod tests {
         let moved = [("db-0", 1, 0, 10), ("db-1", 2, 0, 40), ("db-0", 3, 20, 40)];
         assert!(matches!(verdict_for(&moved, true), Verdict::Valid(_)));
         let Verdict::Invalid(error) = verdict_for(&moved, false) else {
-            panic!("nothing was found");
+            panic!("expected an invalid verdict");
         };
         assert!(error.ends_with("two are ready"), "{error}");
         let both = [("db-0", 1, 0, 30), ("db-0", 3, 20, 40)];

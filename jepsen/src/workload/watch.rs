@@ -61,7 +61,7 @@ impl Watch {
                     worker.process.ok("write", &key, json!([value, revision]));
                 }
                 None => {
-                    let cause = "it could not be found out".to_owned();
+                    let cause = "failed to determine the outcome of the write".to_owned();
                     worker.process.info("write", &key, value.into(), cause);
                     break;
                 }
@@ -94,7 +94,7 @@ impl Watch {
                 }
                 if *limit.get_or_insert_with(|| Instant::now() + DELIVERY_TIMEOUT) <= Instant::now()
                 {
-                    let cause = format!("told of revision {received} of {newest}");
+                    let cause = format!("received events up to revision {received} of {newest}");
                     worker.process.invoke("arrive", &key, newest.into());
                     worker.process.fail("arrive", &key, newest.into(), cause);
                     break;
@@ -250,7 +250,7 @@ impl Workload for Watch {
     }
 
     fn about(&self) -> &'static str {
-        "watches that go on at other servers, and lists where they missed too much: every write once, in order"
+        "watches that resume on other servers and relist after compaction: every write arrives once, in order"
     }
 
     async fn work(&self, worker: Worker) {
@@ -269,7 +269,9 @@ impl Workload for Watch {
                 for operation in operations {
                     let (value, revision) = (&operation.output[0], &operation.output[1]);
                     let (Some(value), Some(revision)) = (value.as_u64(), revision.as_u64()) else {
-                        return Verdict::Unknown(format!("whether {key} was written is not known"));
+                        return Verdict::Unknown(format!(
+                            "the outcome of a write to {key} is unknown"
+                        ));
                     };
                     writes.push(Write {
                         revision,
@@ -288,7 +290,11 @@ impl Workload for Watch {
                 match (operation.f.as_str(), operation.outcome) {
                     ("watch", Outcome::Done) => match serde_json::from_value(operation.output) {
                         Ok(session) => watcher.sessions.push(session),
-                        Err(error) => return Verdict::Unknown(format!("a session: {error}")),
+                        Err(error) => {
+                            return Verdict::Unknown(format!(
+                                "invalid watch session in the history: {error}"
+                            ));
+                        }
                     },
                     ("view", _) => watcher.view = serde_json::from_value(operation.output).ok(),
                     ("arrive", _) => {
@@ -322,7 +328,7 @@ impl Workload for Watch {
         }
         let sessions: usize = watchers.iter().map(|watcher| watcher.sessions.len()).sum();
         Verdict::Valid(format!(
-            "{}; {sessions} sessions told of {received} events, {expired} expired",
+            "{}; {sessions} sessions received {received} events, {expired} expired",
             summarize(events)
         ))
     }

@@ -148,7 +148,7 @@ impl ServersFile {
                 _ => {
                     let number = index + 1;
                     let message = format!(
-                        "line {number} is not `configured`, `member` or `other` and HOST:PORT"
+                        "line {number} is invalid: expected `configured`, `member` or `other`, followed by HOST:PORT"
                     );
                     return Err(io::Error::new(io::ErrorKind::InvalidData, message));
                 }

@@ -479,7 +479,7 @@ mod tests {
             ("a.f(b, c).d", "(f a b c).d"),
             ("has(a.b.c)", "a.b.c?"),
             ("-9223372036854775808", "-9223372036854775808"),
-            ("a.?b", "(_?._ a Text(\"b\"))"),
+            ("a.?b", "(_?._ a String(\"b\"))"),
         ] {
             assert_eq!(shown(&parse(text).expect(text)), tree, "{text}");
         }

@@ -73,7 +73,7 @@ fn value(text: &str) -> String {
     let mut old = sample_object();
     old["replicas"] = json!(2);
     old["tags"] = json!(["b", "a"]);
-    let read = |data| Value::from_json(data, &shape).expect("data of the shape");
+    let read = |data| Value::from_json(data, &shape).expect("data should match the schema");
     let variables = vec![("self", read(&data)), ("oldSelf", read(&old))];
     let meter = Meter::new(1_000_000);
     match program.evaluate(variables, &meter) {
@@ -236,7 +236,7 @@ fn result_type_and_cost_are_known_statically() {
     let meter = Meter::new(1_000_000);
     let (shape, data) = (data(), sample_object());
     let program = compiled("self.ports.all(p, p.number > 0)").unwrap();
-    let read = Value::from_json(&data, &shape).expect("data of the shape");
+    let read = Value::from_json(&data, &shape).expect("data should match the schema");
     let result = program.evaluate(vec![("self", read)], &meter);
     assert!(matches!(result, Ok(Value::Bool(true))));
     assert_eq!(meter.cost(), 2 + 2 * 6 + 1);
@@ -255,7 +255,7 @@ fn constant_arguments_are_validated_at_compile_time() {
         "string(duration('1000h')) == '3600000s'",
     ] {
         let program = compiled(text).expect(text);
-        let own = Value::from_json(&given, &shape).expect("a value");
+        let own = Value::from_json(&given, &shape).expect("data should match the schema");
         let found = program.evaluate(vec![("self", own)], &Meter::new(1000));
         assert!(matches!(found, Ok(Value::Bool(true))), "{text}");
     }

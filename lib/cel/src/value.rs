@@ -229,7 +229,9 @@ impl<'a> Value<'a> {
                 for (key, value) in entries.values() {
                     let Value::String(key) = key else {
                         let found = key.type_name();
-                        return Err(EvalError::Error(format!("{found} is no key in JSON")));
+                        return Err(EvalError::Error(format!(
+                            "failed to convert a map to JSON: unsupported key type {found}"
+                        )));
                     };
                     map.insert(String::from(&**key), value.to_json_within(meter)?);
                 }
@@ -237,7 +239,9 @@ impl<'a> Value<'a> {
             }
             other => {
                 let found = other.type_name();
-                return Err(EvalError::Error(format!("{found} has no form in JSON")));
+                return Err(EvalError::Error(format!(
+                    "a value of type {found} cannot be converted to JSON"
+                )));
             }
         })
     }

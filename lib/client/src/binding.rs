@@ -37,7 +37,7 @@ impl Client {
                 operation: operation.clone(),
                 server: "the server".to_owned(),
                 code: Code::Internal,
-                message: "not one answer for each binding".to_owned(),
+                message: "the response does not contain one result per binding".to_owned(),
             };
             if reply.refusals.len() != count {
                 return Err(malformed());

@@ -173,7 +173,7 @@ impl Servers {
                 biased;
                 outcome = tokio::time::timeout(allowed, sending) => outcome.map_err(|_| {
                     self.pool.suspect(&connection);
-                    format!("no answer within {} ms", allowed.as_millis())
+                    format!("no response within {} ms", allowed.as_millis())
                 }),
                 () = abandoned(&connection) => Err("the server has lost quorum".to_owned()),
             };
@@ -203,7 +203,7 @@ impl Servers {
                     pause,
                     error,
                 } => {
-                    tracing::debug!(operation, attempt, %error, "asking again");
+                    tracing::debug!(operation, attempt, %error, "retrying the request");
                     // A server's response explains more than an unreachable address.
                     if error.status().is_some() || !matches!(last, Some(Error::Status(_))) {
                         last = Some(error);
@@ -237,7 +237,7 @@ impl Servers {
             last => Error::Unreachable {
                 operation: operation.to_string(),
                 servers: self.pool.addresses(scope).join(", "),
-                cause: last.map_or("no time left".to_string(), |error| error.to_string()),
+                cause: last.map_or("deadline exceeded".to_string(), |error| error.to_string()),
             },
         })
     }

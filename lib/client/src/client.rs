@@ -146,7 +146,7 @@ pub(crate) fn decode_with(
         operation: operation.to_string(),
         server: "the server".to_string(),
         code: tonic::Code::Internal,
-        message: format!("an object that is not JSON: {error}"),
+        message: format!("the returned object is not valid JSON: {error}"),
     })
 }
 

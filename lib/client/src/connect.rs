@@ -112,7 +112,7 @@ impl Connector {
             Ok(Ok(stream)) => Ok(TokioIo::new(stream)),
             Ok(Err(error)) => Err(failed(&error.to_string())),
             Err(_) => Err(failed(&format!(
-                "no connection within {} ms",
+                "connection timed out after {} ms",
                 CONNECT_TIMEOUT.as_millis()
             ))),
         }

@@ -13,7 +13,7 @@ pub enum Error {
     Status(Status),
 
     /// No server took the request before the deadline; it was certainly not carried out.
-    #[error("{operation}: none of the servers {servers} took the request: {cause}")]
+    #[error("{operation}: none of the servers {servers} accepted the request: {cause}")]
     Unreachable {
         operation: String,
         servers: String,
@@ -21,7 +21,7 @@ pub enum Error {
     },
 
     /// The request was sent and its answer never came: it may or may not have been carried out.
-    #[error("{operation}: the answer of {server} was lost: {cause}")]
+    #[error("{operation}: no response from {server}: {cause}")]
     Lost {
         operation: String,
         server: String,
@@ -29,7 +29,7 @@ pub enum Error {
     },
 
     /// The server answered something that is no object, or a gRPC error without a Status.
-    #[error("{operation}: {server} answered {code:?}: {message}")]
+    #[error("{operation}: {server} returned {code:?}: {message}")]
     Protocol {
         operation: String,
         server: String,

@@ -95,7 +95,7 @@ impl EventRecorder {
         {
             tracing::debug!(
                 reason = dropped.reason,
-                "an event was dropped: the queue is full"
+                "dropped an event because the queue is full"
             );
         }
     }
@@ -131,7 +131,9 @@ impl EventWriter {
                 self.written.insert(identity, written);
             }
             // A namespace that is going away takes no more events.
-            Err(error) => tracing::debug!(%error, reason = event.reason, "writing an event"),
+            Err(error) => {
+                tracing::debug!(%error, reason = event.reason, "failed to create an event")
+            }
         }
     }
 
@@ -155,7 +157,7 @@ impl EventWriter {
                 false
             }
             Err(error) => {
-                tracing::debug!(%error, "counting an event");
+                tracing::debug!(%error, "failed to update an event's count");
                 true
             }
         }

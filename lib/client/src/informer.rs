@@ -186,7 +186,7 @@ impl Reflector {
                     Ok(()) => listed = true,
                     Err(StopReason::Closed) => return,
                     Err(StopReason::Broken(error)) => {
-                        tracing::warn!(kind = self.kind.kind(), %error, "listing failed");
+                        tracing::warn!(kind = self.kind.kind(), %error, "failed to list objects");
                         sleep_with_backoff(&mut backoff).await;
                         continue;
                     }
@@ -204,7 +204,7 @@ impl Reflector {
                     tracing::debug!(kind = self.kind.kind(), "watch ended, resuming")
                 }
                 StopReason::Broken(error) => {
-                    tracing::debug!(kind = self.kind.kind(), %error, "watch broke, resuming");
+                    tracing::debug!(kind = self.kind.kind(), %error, "watch failed, resuming");
                 }
             }
             if delivered {

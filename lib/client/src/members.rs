@@ -245,7 +245,10 @@ async fn use_server(pool: &Pool, (mut probe, mut members): (Probe, Members)) {
         match report {
             Report::Quorum(next) => members = next,
             Report::NoQuorum => {
-                tracing::warn!(server, "server has no quorum; looking for one that has");
+                tracing::warn!(
+                    server,
+                    "server has lost quorum; failing over to another server"
+                );
                 break;
             }
             Report::Failed | Report::Unsupported => {

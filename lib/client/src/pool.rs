@@ -129,8 +129,10 @@ impl Pool {
 
     /// Returns a new connection that calls do not use until it is confirmed.
     pub fn dial(&self, address: &str) -> Result<Arc<Connection>, Error> {
-        let channel = connect::channel(address, self.tls.clone(), self.dialer.clone())
-            .map_err(|error| Error::Request(format!("server address {address:?}: {error}")))?;
+        let channel =
+            connect::channel(address, self.tls.clone(), self.dialer.clone()).map_err(|error| {
+                Error::Request(format!("invalid server address {address:?}: {error}"))
+            })?;
         Ok(Arc::new(Connection {
             address: address.to_owned(),
             channel,

@@ -18,9 +18,9 @@ pub(crate) const OTHER_CLUSTER: &str = "the server does not present the CA that 
 
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    #[error("the {what} is not readable PEM: {cause}")]
+    #[error("the {what} is not valid PEM: {cause}")]
     Pem { what: &'static str, cause: String },
-    #[error("the {0} holds no certificate")]
+    #[error("the {0} contains no certificate")]
     Empty(&'static str),
     #[error("TLS: {0}")]
     Rustls(#[from] rustls::Error),

@@ -23,7 +23,7 @@ pub enum TokenError {
         "a join token has three parts, tr1.<secret>.<SHA-256 of the cluster's CA>; copy all of it"
     )]
     Shape,
-    #[error("the join token's version is {0:?}, this program knows tr1")]
+    #[error("unsupported join token version {0:?}: expected tr1")]
     Version(String),
     #[error("the join token's secret is not base64url without padding")]
     Secret,

@@ -129,10 +129,11 @@ impl Watch {
                 v1::watch_event::Type::Modified => Ok(WatchEvent::Modified(object)),
                 v1::watch_event::Type::Deleted => Ok(WatchEvent::Deleted(object)),
                 v1::watch_event::Type::Bookmark => Ok(WatchEvent::Bookmark(object)),
-                v1::watch_event::Type::Error => Err(Error::Status(
-                    Status::from_value(&object)
-                        .unwrap_or_else(|| Status::internal("a watch error that is not a Status")),
-                )),
+                v1::watch_event::Type::Error => {
+                    Err(Error::Status(Status::from_value(&object).unwrap_or_else(
+                        || Status::internal("the watch returned an error that is not a Status"),
+                    )))
+                }
                 // A kind of event of a newer server; it carries no change.
                 v1::watch_event::Type::Unspecified => continue,
             });

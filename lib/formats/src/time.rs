@@ -135,7 +135,7 @@ mod tests {
     fn dates_and_date_times_are_distinguished() {
         assert!(date("2026-01-02").is_some());
         assert!(date("20260102").is_none() && date("2026-13-02").is_none());
-        let time = date_time("2026-01-02T03:04:05+01:00").expect("a moment");
+        let time = date_time("2026-01-02T03:04:05+01:00").expect("valid date-time");
         assert_eq!(time.to_string(), "2026-01-02T02:04:05Z");
         assert!(date_time("2026-01-02T03:04:05").is_some());
         assert!(date_time("2026-01-02").is_none());

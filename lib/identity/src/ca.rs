@@ -24,15 +24,17 @@ pub(crate) const CLOCK_SKEW: Duration = Duration::from_secs(3600);
 
 #[derive(Debug, thiserror::Error)]
 pub enum AuthorityError {
-    #[error("certificate authority: {0}")]
+    #[error("certificate operation failed: {0}")]
     Certificate(#[from] rcgen::Error),
-    #[error("certificate authority: {what} is not valid PEM: {cause}")]
+    #[error("{what} is not valid PEM: {cause}")]
     Pem { what: &'static str, cause: String },
-    #[error("certificate authority: {address:?} is neither an IP address nor a DNS name")]
+    #[error(
+        "cannot issue a certificate for {address:?}: it is neither an IP address nor a DNS name"
+    )]
     Address { address: String },
-    #[error("certificate authority: nothing is certified for {0:?}")]
+    #[error("cannot issue a certificate for the unsupported key usage {0:?}")]
     Usage(String),
-    #[error("certificate: {0}")]
+    #[error("invalid certificate: {0}")]
     Tls(#[from] rustls::Error),
 }
 
@@ -206,7 +208,7 @@ pub(crate) fn with_first_certificate<T>(
     let all = certificates(pem)?;
     let first = all
         .first()
-        .ok_or_else(|| unreadable("there is none".to_owned()))?;
+        .ok_or_else(|| unreadable("no certificate found".to_owned()))?;
     let parsed = x509_parser::parse_x509_certificate(first);
     let (_, parsed) = parsed.map_err(|error| unreadable(error.to_string()))?;
     Ok(read(&parsed))
@@ -299,7 +301,11 @@ mod tests {
             addresses: vec!["10.0.0.7".to_owned(), "a.example".to_owned()],
         };
         let chain = certificates(&ca.sign(&request, &subject)?)?;
-        assert_eq!(chain.len(), 2, "leaf and root");
+        assert_eq!(
+            chain.len(),
+            2,
+            "the chain should contain the leaf and the root"
+        );
         let (_, leaf) = x509_parser::parse_x509_certificate(&chain[0]).expect("DER");
         let text = leaf.subject().to_string();
         assert!(text.contains("CN=system:node:a"), "{text}");

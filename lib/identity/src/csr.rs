@@ -23,11 +23,11 @@ use crate::ca::{AuthorityError, CertificateAuthority, set_validity};
 pub enum CsrError {
     #[error("PEM block type must be CERTIFICATE REQUEST")]
     Pem,
-    #[error("the request cannot be read: {0}")]
+    #[error("failed to parse the certificate request: {0}")]
     Unreadable(String),
-    #[error("the request is not signed by the key that it is for")]
+    #[error("the certificate request is not signed by its own key")]
     Unsigned,
-    #[error("the request has {0} common names, and a user has one")]
+    #[error("the certificate request has {0} common names; at most one is allowed")]
     Names(usize),
 }
 
@@ -97,7 +97,11 @@ impl Csr {
                 4 => IpAddr::from(<[u8; 4]>::try_from(*bytes).map_err(unreadable)?),
                 _ => IpAddr::from(<[u8; 16]>::try_from(*bytes).map_err(unreadable)?),
             }),
-            other => return Err(unreadable(format!("{other}: nobody can be called so"))),
+            other => {
+                return Err(unreadable(format!(
+                    "{other}: unsupported type of subject alternative name"
+                )));
+            }
         }
         Ok(())
     }

@@ -27,7 +27,7 @@ pub type KeyMaterial = [u8; 32];
 
 /// The system has no random numbers, or a value is larger than the cipher takes (64 GiB).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the value could not be encrypted")]
+#[error("failed to encrypt the value")]
 pub struct EncryptionError;
 
 /// Random material for a key.
@@ -150,16 +150,31 @@ mod tests {
             let ciphertext = own.encrypt(b"/a", &value).unwrap();
             assert_eq!(encryption_key_number(&ciphertext), Some(7));
             assert_eq!(own.decrypt(b"/a", &ciphertext), Some(value.clone()));
-            assert_eq!(own.decrypt(b"/b", &ciphertext), None, "at another place");
-            assert_eq!(other.decrypt(b"/a", &ciphertext), None, "by another key");
+            assert_eq!(
+                own.decrypt(b"/b", &ciphertext),
+                None,
+                "decrypted under another storage key"
+            );
+            assert_eq!(
+                other.decrypt(b"/a", &ciphertext),
+                None,
+                "decrypted with another key"
+            );
             let at = usize::try_from(random).unwrap_or(usize::MAX) % ciphertext.len();
             let mut changed = ciphertext.clone();
             changed[at] ^= 1;
             assert_eq!(own.decrypt(b"/a", &changed), None, "byte {at} changed");
-            assert_eq!(own.decrypt(b"/a", &ciphertext[..at]), None, "cut to {at}");
+            assert_eq!(
+                own.decrypt(b"/a", &ciphertext[..at]),
+                None,
+                "truncated to {at} bytes"
+            );
             if length >= 16 {
                 let leaks = ciphertext.windows(length).any(|window| window == value);
-                assert!(!leaks, "{length} bytes are there to read");
+                assert!(
+                    !leaks,
+                    "the {length} plaintext bytes appear in the ciphertext"
+                );
             }
             assert_ne!(own.encrypt(b"/a", &value).unwrap(), ciphertext);
         }

@@ -31,7 +31,7 @@ pub struct RenewalProof {
 pub enum ProofError {
     #[error(transparent)]
     Unreadable(#[from] AuthorityError),
-    #[error("the certificate is not of this cluster: {0}")]
+    #[error("the certificate was not issued by this cluster: {0}")]
     Foreign(rustls::Error),
     #[error("the request is not signed by the certificate's key")]
     Unsigned,

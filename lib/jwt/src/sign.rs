@@ -17,7 +17,7 @@ pub struct InvalidKey(ring::error::KeyRejected);
 
 /// Signing failed because the source of randomness failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("signing a token failed")]
+#[error("failed to sign a token: the random number generator returned an error")]
 pub struct SignError;
 
 /// A P-256 private key. Its key ID is the base64url-encoded SHA-256 digest of the uncompressed public key.

@@ -45,11 +45,11 @@ pub struct AvailableCondition {
 /// The reason that a request to an aggregated API server failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RequestError {
-    #[error("{host} is not there")]
+    #[error("{host} is unavailable")]
     Unavailable { host: String },
     #[error("{0}")]
     Failed(String),
-    #[error("the answer is not JSON: {0}")]
+    #[error("the response is not valid JSON: {0}")]
     InvalidJson(String),
 }
 

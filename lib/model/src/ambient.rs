@@ -47,13 +47,13 @@ impl Candidate<'_> {
     /// Why no label enrols it, if none does.
     pub fn exclusion_reason(&self) -> Option<&'static str> {
         if self.has_proxy {
-            Some("it has a proxy of its own")
+            Some("it already has a sidecar or gateway proxy")
         } else if self.host_network {
-            Some("it is in the host's network")
+            Some("it uses the host network")
         } else if self.is_static {
             Some("a static pod has no service account")
         } else if is_excluded_namespace(self.namespace) {
-            Some("the mesh itself rests on its namespace")
+            Some("it is in a system namespace that the mesh depends on")
         } else {
             None
         }

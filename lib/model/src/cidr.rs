@@ -114,16 +114,16 @@ impl FromStr for IpRange {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<IpRange, &'static str> {
-        let (address, prefix) = text.split_once('/').ok_or("no prefix length")?;
-        let address: IpAddr = address.parse().map_err(|_| "not an address")?;
+        let (address, prefix) = text.split_once('/').ok_or("missing prefix length")?;
+        let address: IpAddr = address.parse().map_err(|_| "invalid IP address")?;
         let (is_ipv6, number) = number(address);
         let mut range = IpRange {
             is_ipv6,
             first: number,
-            prefix: prefix.parse().map_err(|_| "not a prefix length")?,
+            prefix: prefix.parse().map_err(|_| "invalid prefix length")?,
         };
         if range.prefix > range.bits() {
-            return Err("the prefix length is longer than an address");
+            return Err("the prefix length exceeds the address length");
         }
         range.first &= !range.last();
         Ok(range)
@@ -151,12 +151,12 @@ impl FromStr for Ipv6 {
     fn from_str(text: &str) -> Result<Ipv6, String> {
         let (pods, services) = text
             .split_once(',')
-            .ok_or("a range for pods and one for services are needed")?;
+            .ok_or("expected a pod CIDR and a Service CIDR, separated by a comma")?;
         let read = |text: &str, shortest: u8, longest: u8| -> Result<IpRange, String> {
             let invalid = |reason: &str| format!("{text:?}: {reason}");
             let range: IpRange = text.trim().parse().map_err(invalid)?;
             if !range.is_ipv6 {
-                return Err(invalid("not a range of IPv6"));
+                return Err(invalid("not an IPv6 CIDR"));
             }
             if !(shortest..=longest).contains(&range.prefix) {
                 let bounds = format!("the prefix length must be from {shortest} to {longest}");
@@ -247,12 +247,12 @@ mod tests {
         let ipv6: Ipv6 = text.parse().unwrap();
         assert_eq!(ipv6.to_string(), text);
         for (input, reason) in [
-            ("fd42::/56", "a range for pods and one for services"),
-            ("10.42.0.0/16,fd43::/112", "not a range of IPv6"),
+            ("fd42::/56", "a pod CIDR and a Service CIDR"),
+            ("10.42.0.0/16,fd43::/112", "not an IPv6 CIDR"),
             ("fd42::/80,fd43::/112", "from 16 to 64"),
             ("fd42::/56,fd43::/127", "from 16 to 124"),
             ("fd42::/56,fd42::/112", "overlap"),
-            ("fd42::/56,fd43::", "no prefix length"),
+            ("fd42::/56,fd43::", "missing prefix length"),
         ] {
             let error = input.parse::<Ipv6>().unwrap_err();
             assert!(error.contains(reason), "{input}: {error}");

@@ -59,7 +59,7 @@ const DESCRIPTORS: [(&str, &str); 7] = [
 /// The reason that a cron schedule is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ScheduleError {
-    #[error("{0:?} is no duration such as 1h30m")]
+    #[error("{0:?} is not a valid duration such as 1h30m")]
     InvalidDuration(String),
     #[error("unrecognized descriptor: {0}")]
     UnknownDescriptor(String),
@@ -339,7 +339,7 @@ mod tests {
             ("*/0 * * * *", "positive"),
             ("x * * * *", "parse int from x"),
             ("@noon", "unrecognized descriptor"),
-            ("@every soon", "no duration"),
+            ("@every soon", "not a valid duration"),
         ] {
             let error = Schedule::parse(text).unwrap_err().to_string();
             assert!(error.contains(expected), "{text}: {error}");

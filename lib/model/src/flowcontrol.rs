@@ -206,7 +206,7 @@ mod tests {
             let kind = kind.unwrap();
             let mut complete = object.clone();
             defaults::apply(kind, &mut complete);
-            assert_eq!(complete, object, "defaults add nothing");
+            assert_eq!(complete, object, "defaulting must not change the object");
             assert_eq!(validate::create(kind, &object), []);
             assert_eq!(default_object(kind, meta::name(&object)), Some(object));
         }

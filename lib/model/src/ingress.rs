@@ -159,16 +159,16 @@ mod tests {
     /// The path that a request's becomes; nothing where the rule is not for it.
     fn rewritten(target: &'static str, path: &str, request: &str) -> Option<String> {
         let location = parse_annotations(&[("rewrite-target", target)]).location(path, false);
-        let location = location.expect("an expression");
+        let location = location.expect("a valid regex");
         if let Some(expression) = &location.expression {
-            let whole = Regex::new(&format!("^(?:{expression})$")).expect("an expression");
+            let whole = Regex::new(&format!("^(?:{expression})$")).expect("a valid regex");
             whole.is_match(request).then_some(())?;
         }
         let Some(rewrite) = location.rewrite else {
             return Some(request.to_owned());
         };
-        let pattern = Regex::new(&rewrite.pattern).expect("an expression");
-        let with = Regex::new(r"\\(\d)").expect("an expression");
+        let pattern = Regex::new(&rewrite.pattern).expect("a valid regex");
+        let with = Regex::new(r"\\(\d)").expect("a valid regex");
         let with = with.replace_all(&rewrite.substitution, "$${$1}");
         Some(pattern.replace_all(request, with.as_ref()).into_owned())
     }

@@ -190,7 +190,10 @@ fn check_minimum(
 fn excess_ratio(ratio: Quantity, request: Quantity, limit: Quantity) -> Option<f64> {
     // Both sides times the request, so that nothing is rounded.
     let allowed = ratio.milli().saturating_mul(request.nanos());
-    #[allow(clippy::cast_precision_loss, reason = "a message shows six digits")]
+    #[allow(
+        clippy::cast_precision_loss,
+        reason = "the message prints only six decimal places"
+    )]
     let own = limit.nanos() as f64 / request.nanos() as f64;
     (limit.nanos().saturating_mul(1000) > allowed).then_some(own)
 }

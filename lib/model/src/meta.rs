@@ -48,7 +48,7 @@ pub fn map_mut(value: &mut Value) -> &mut Map<String, Value> {
     }
     match value {
         Value::Object(map) => map,
-        _ => unreachable!("just made an object"),
+        _ => unreachable!("the value was just set to an object"),
     }
 }
 

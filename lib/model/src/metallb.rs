@@ -206,16 +206,16 @@ impl FromStr for AddressRange {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<AddressRange, Self::Err> {
-        const INVALID: &str = "must be a block of addresses, for example 192.0.2.0/28, or the first and the last one, for \
-                             example 192.0.2.10-192.0.2.20";
+        const INVALID: &str =
+            "must be a CIDR (e.g. 192.0.2.0/28) or an address range (e.g. 192.0.2.10-192.0.2.20)";
         if let Some((first, last)) = text.split_once('-') {
             let address = |text: &str| text.trim().parse::<IpAddr>().map_err(|_| INVALID);
             let (first, last) = (address(first)?, address(last)?);
             if first.is_ipv4() != last.is_ipv4() {
-                return Err("the first and the last address are of different families");
+                return Err("the first and last addresses must be of the same IP family");
             }
             if first > last {
-                return Err("the first address comes after the last one");
+                return Err("the first address must not be greater than the last address");
             }
             return Ok(AddressRange { first, last });
         }
@@ -242,7 +242,7 @@ pub fn requested_pool(service: &Service) -> Option<&str> {
 /// The reason that the load balancer addresses requested by a Service are invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AddressRequestError {
-    #[error("annotation {} and spec.loadBalancerIP both name an address: leave one out", ADDRESSES[0])]
+    #[error("annotation {} and spec.loadBalancerIP are mutually exclusive: remove one of them", ADDRESSES[0])]
     Conflict,
     #[error("{field}: {address:?} is not an IP address")]
     InvalidAddress {
@@ -281,7 +281,9 @@ pub fn warnings(service: &Value) -> Vec<String> {
     let requested = requested.filter(|name| meta::annotation(service, name).is_some());
     requested
         .map(|name| {
-            format!("metadata.annotations[{name}]: ignored, an address is one Service's alone")
+            format!(
+                "metadata.annotations[{name}]: ignored, because Services cannot share an IP address"
+            )
         })
         .collect()
 }

@@ -141,7 +141,7 @@ impl Scheduler {
         let mut scheduler = Scheduler::with_defaults(name);
         if !profile["percentageOfNodesToScore"].is_null() {
             diagnostics.warnings.push(format!(
-                "{path}.percentageOfNodesToScore is ignored: the size of the cluster says how many nodes are looked at"
+                "{path}.percentageOfNodesToScore is ignored: the number of scored nodes is derived from the cluster size"
             ));
         }
         scheduler.plugins =
@@ -218,7 +218,7 @@ impl Schedulers {
                 Schedulers::read(file, &format!("data[{key}]"), &mut diagnostics)
             }
             _ => {
-                let detail = format!("must be one entry, which is a {KIND}");
+                let detail = format!("must have exactly one entry, containing a {KIND}");
                 let error = FieldError::invalid("data", count, detail);
                 diagnostics.errors.push(error);
                 None
@@ -254,14 +254,14 @@ impl Schedulers {
         }
         if !items(&file["extenders"]).is_empty() {
             let field = format!("{path}.extenders");
-            let error = FieldError::forbidden(field, "there is nothing that would call them");
+            let error = FieldError::forbidden(field, "scheduler extenders are not supported");
             diagnostics.errors.push(error);
         }
         let ignored = IGNORED.into_iter().filter(|field| !file[*field].is_null());
         let ignored: Vec<&str> = ignored.collect();
         if !ignored.is_empty() {
             diagnostics.warnings.push(format!(
-                "{path}: ignored, as the scheduler is a part of every server: {}",
+                "{path}: these settings are ignored because the scheduler is embedded in the server: {}",
                 ignored.join(", ")
             ));
         }

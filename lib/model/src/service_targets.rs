@@ -133,11 +133,11 @@ fn check_target_port(index: usize, port: &ServicePort, selected: &[&Source]) -> 
     available.sort();
     available.dedup();
     let available = match available.is_empty() {
-        true => "none of their ports has a name".to_owned(),
-        false => format!("there are {}", available.join(", ")),
+        true => "they have no named ports".to_owned(),
+        false => format!("the named ports are {}", available.join(", ")),
     };
     Some(Problem::Port(format!(
-        "spec.ports[{index}].targetPort: its pods have no {protocol} port {wanted:?}: {available}"
+        "spec.ports[{index}].targetPort: the selected pods have no {protocol} port {wanted:?}: {available}"
     )))
 }
 
@@ -182,7 +182,8 @@ mod tests {
         let all = [source("pod web", json!({"app": "web"}), ports)];
         let of = |port: &str| problems(&service(json!({"app": "web"}), json!(port)), &all);
         assert_eq!(of("http"), []);
-        let problem = "spec.ports[0].targetPort: its pods have no TCP port \"dns\": there are dns (UDP), http (TCP)";
+        let problem = "spec.ports[0].targetPort: the selected pods have no TCP port \"dns\": the named ports are dns (UDP), \
+             http (TCP)";
         assert_eq!(of("dns"), [Problem::Port(problem.to_owned())]);
     }
 

@@ -338,7 +338,7 @@ mod tests {
     use crate::kinds;
 
     fn now() -> jiff::Timestamp {
-        "2026-01-02T03:04:05Z".parse().expect("a time")
+        "2026-01-02T03:04:05Z".parse().expect("a valid timestamp")
     }
 
     #[test]

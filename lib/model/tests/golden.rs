@@ -19,7 +19,7 @@ fn admit(
     manifest: &str,
     old: Option<&Value>,
 ) -> Result<(Value, Vec<String>), Status> {
-    let now = "2026-01-02T03:04:05Z".parse().expect("a time");
+    let now = "2026-01-02T03:04:05Z".parse().expect("a valid timestamp");
     let (mut object, duplicates) = schema::parse_yaml(manifest.as_bytes())?;
     let (api_version, name) = (
         meta::api_version(&object).to_owned(),
@@ -81,7 +81,7 @@ fn cases(text: &str) -> Vec<(String, Vec<(String, String)>)> {
         } else if let Some(heading) = line.strip_prefix("--- ") {
             cases
                 .last_mut()
-                .expect("a case before its blocks")
+                .expect("a case title precedes the first block")
                 .1
                 .push((heading.to_owned(), String::new()));
         } else if let Some(block) = cases.last_mut().and_then(|case| case.1.last_mut()) {
@@ -115,21 +115,24 @@ fn run(text: &str) -> String {
                         out.push_str(&format!("--- warned\n{}\n", warnings.join("\n")));
                     }
                     out.push_str("--- stored\n");
-                    out.push_str(&serde_yaml_ng::to_string(&object).expect("an object is YAML"));
+                    out.push_str(
+                        &serde_yaml_ng::to_string(&object).expect("the object serializes as YAML"),
+                    );
                     // A stored object filled with defaults and stored again is the same.
                     let kind = table
                         .find_kind(meta::api_version(&object), meta::kind(&object))
-                        .expect("a kind");
+                        .expect("the kind is registered");
                     let mut again = object.clone();
                     defaults::apply(kind, &mut again);
                     schema::check(kind, &mut again, FieldValidation::Strict)
-                        .expect("still well-formed");
+                        .expect("the stored object passes the schema check");
                     assert_eq!(again, object, "{title}: defaults are not idempotent");
                     if kind == kinds::CUSTOM_RESOURCE_DEFINITION {
                         // One that nobody has judged yet is served.
                         meta::map_mut(&mut again).remove("status");
-                        let definition = ParsedCrd::read(&again).expect("a definition");
-                        table = Arc::new(Kinds::with(&[definition]).expect("a table"));
+                        let definition = ParsedCrd::read(&again).expect("a valid CRD");
+                        table =
+                            Arc::new(Kinds::with(&[definition]).expect("a registry with the CRD"));
                     }
                     stored = Some(object);
                 }
@@ -148,13 +151,13 @@ fn manifests_match_the_golden_files() {
     let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden");
     let mut files = 0;
     let mut mismatches = Vec::new();
-    for entry in std::fs::read_dir(dir).expect("the golden folder") {
-        let path = entry.expect("an entry").path();
+    for entry in std::fs::read_dir(dir).expect("read the golden directory") {
+        let path = entry.expect("read a directory entry").path();
         if path.extension().is_none_or(|extension| extension != "txt") {
             continue;
         }
         files += 1;
-        let expected = std::fs::read_to_string(&path).expect("a golden file");
+        let expected = std::fs::read_to_string(&path).expect("read the golden file");
         let actual = run(&expected);
         if std::env::var_os("UPDATE_GOLDEN").is_some() {
             std::fs::write(&path, &actual).expect("write the golden file");
@@ -164,7 +167,7 @@ fn manifests_match_the_golden_files() {
                 .zip(expected.lines())
                 .find(|(actual, expected)| actual != expected);
             mismatches.push(format!(
-                "{}: first difference (is, should be): {first:?}",
+                "{}: first difference (actual, expected): {first:?}",
                 path.display()
             ));
         }

@@ -29,9 +29,9 @@ fn stored() -> Vec<Value> {
 fn assert_round_trip<S: Default + DeserializeOwned + Serialize + PartialEq + std::fmt::Debug>(
     object: &Value,
 ) {
-    let read: Object<S> = Object::read(object).expect("an object that is stored can be read");
-    let written = serde_json::to_value(&read).expect("and written");
-    let second: Object<S> = Object::read(&written).expect("and read again");
+    let read: Object<S> = Object::read(object).expect("decode the stored object");
+    let written = serde_json::to_value(&read).expect("encode the typed object");
+    let second: Object<S> = Object::read(&written).expect("decode the encoded object");
     assert_eq!(second, read);
     assert_fields_kept(&object["spec"], &written["spec"], "spec");
 }
@@ -57,7 +57,7 @@ fn assert_fields_kept(before: &Value, after: &Value, path: &str) {
                 };
                 match after.get(name) {
                     Some(other) => assert_fields_kept(value, other, &format!("{path}.{name}")),
-                    None => assert!(empty, "{path}.{name} is lost"),
+                    None => assert!(empty, "{path}.{name} was lost in the round trip"),
                 }
             }
         }

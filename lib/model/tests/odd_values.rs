@@ -8,8 +8,9 @@ use trireme_model::{Value, defaults, kinds, meta, openapi, protobuf, schema, str
 fn manifests() -> Vec<Value> {
     let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden");
     let mut manifests = Vec::new();
-    for entry in std::fs::read_dir(dir).expect("the golden folder") {
-        let text = std::fs::read_to_string(entry.expect("an entry").path()).expect("a golden file");
+    for entry in std::fs::read_dir(dir).expect("read the golden directory") {
+        let text = std::fs::read_to_string(entry.expect("read a directory entry").path())
+            .expect("read the golden file");
         for block in text
             .split("\n--- ")
             .filter_map(|block| block.strip_prefix("stored\n"))
@@ -106,7 +107,9 @@ fn no_odd_value_panics() {
         for pointer in &found {
             for value in &odd {
                 let mut object = old.clone();
-                *object.pointer_mut(pointer).expect("a place of its own") = value.clone();
+                *object
+                    .pointer_mut(pointer)
+                    .expect("the pointer exists in the object") = value.clone();
                 write(&kind, &object, old);
                 for mode in [
                     FieldValidation::Ignore,
@@ -151,6 +154,6 @@ fn openapi_documents_are_deterministic() {
     assert!(!openapi::v2_protobuf(&kinds).is_empty());
     assert!(
         first.bytes.len() < 3 << 20,
-        "the document outgrew what a server should keep"
+        "the OpenAPI v2 document is too large for the server to cache"
     );
 }

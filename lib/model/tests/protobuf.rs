@@ -31,15 +31,17 @@ fn envelope(api_version: &str, kind: &str, message: &impl Message) -> Vec<u8> {
         content_type: text(""),
     };
     let mut bytes = b"k8s\0".to_vec();
-    unknown.encode(&mut bytes).expect("a vector grows");
+    unknown
+        .encode(&mut bytes)
+        .expect("encoding into a Vec cannot fail");
     bytes
 }
 
 fn envelope_payload(bytes: &[u8]) -> Vec<u8> {
     Unknown::decode(&bytes[4..])
-        .expect("an envelope")
+        .expect("a valid envelope")
         .raw
-        .expect("a message")
+        .expect("the envelope contains a message")
 }
 
 fn pod() -> core::Pod {

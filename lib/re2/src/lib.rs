@@ -204,7 +204,9 @@ mod tests {
 
     #[test]
     fn invalid_pattern_yields_single_line_error() {
-        let reason = compile("a(").map(|_| ()).expect_err("an open group");
+        let reason = compile("a(")
+            .map(|_| ())
+            .expect_err("unclosed group should not compile");
         assert_eq!(
             reason.to_string(),
             "error parsing regexp: unclosed group: `a(`"

@@ -89,7 +89,7 @@ pub(crate) async fn run(
     if config.servers.is_empty() {
         return Err(AgentError::Config {
             name: config.name,
-            detail: "no API server address is given".to_owned(),
+            detail: "no API server address is configured".to_owned(),
         });
     }
     if let Err(detail) = config.check_cidrs() {
@@ -100,15 +100,16 @@ pub(crate) async fn run(
         .map_err(|error| AgentError::io(format!("creating {}", config.data.display()), error))?;
     // The kernel lists mounts by their real paths.
     config.data = std::fs::canonicalize(&config.data)
-        .map_err(|error| AgentError::io(format!("finding {}", config.data.display()), error))?;
+        .map_err(|error| AgentError::io(format!("resolving {}", config.data.display()), error))?;
     if let Err(error) = trireme_container::share(&config.data) {
-        tracing::warn!(%error, "storage drivers will mount nothing until this node starts without pods");
+        tracing::warn!(%error, "failed to make the data directory a shared mount; CSI drivers cannot mount volumes until this node is \
+             restarted without pods");
     }
     plugin_watcher::prepare(&config.data)
-        .map_err(|error| AgentError::io("making the directories of storage drivers", error))?;
+        .map_err(|error| AgentError::io("creating the CSI plugin directories", error))?;
     if let Err(error) = std::fs::create_dir_all(&config.manifests) {
         let directory = config.manifests.display();
-        tracing::warn!(%directory, %error, "the directory of static pods could not be made");
+        tracing::warn!(%directory, %error, "failed to create the static pod manifest directory");
     }
     let tls = trireme_client::live_config(config.trust.clone(), config.identity.clone())
         .map_err(|error| AgentError::Tls(error.to_string()))?;
@@ -135,7 +136,7 @@ pub(crate) async fn run(
     let pod_network = tokio::task::spawn_blocking(move || PodNetwork::new(network))
         .await
         .map_err(|error| {
-            AgentError::io("preparing pods' networks", std::io::Error::other(error))
+            AgentError::io("setting up pod networking", std::io::Error::other(error))
         })??;
     let (view, services) = watch::channel(Arc::new(Services::default()));
     let (names, names_receiver) =
@@ -148,7 +149,7 @@ pub(crate) async fn run(
     let range = ipam::recorded_cidr(&range_file);
     let ipv6 = ipv6::restore(&config.data).await;
     let records = checkpoint::records(&config.data).unwrap_or_else(|error| {
-        tracing::error!(%error, "the pods of an earlier agent could not be listed");
+        tracing::error!(%error, "failed to list the pod checkpoints of the previous agent");
         Vec::new()
     });
     let cpus = std::thread::available_parallelism().map_or(1, |n| n.get());
@@ -305,7 +306,7 @@ pub(crate) async fn run(
         drop(pod_manager);
         while let Some(result) = tasks.join_next().await {
             if let Err(error) = result {
-                tracing::error!(%error, "a task of the agent failed");
+                tracing::error!(%error, "an agent task failed");
             }
         }
     })
@@ -313,7 +314,7 @@ pub(crate) async fn run(
     if ended.is_err() {
         tracing::warn!(
             left = tasks.len(),
-            "tasks did not end in time and are cut off"
+            "timed out waiting for tasks to stop; aborting them"
         );
         tasks.shutdown().await;
     }

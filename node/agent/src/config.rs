@@ -103,11 +103,11 @@ impl AgentConfig {
             ("cluster", &self.cluster_cidr),
         ] {
             let first: IpRange = (all.split(',').next().unwrap_or_default().parse())
-                .map_err(|error| format!("{name} range {all:?}: {error}"))?;
+                .map_err(|error| format!("invalid {name} CIDR {all:?}: {error}"))?;
             if first.is_ipv6() != address.is_ipv6() {
                 let family = first.family();
                 return Err(format!(
-                    "the internal address {address} must be an {family} address, as the {name} range {first} is"
+                    "the internal address {address} must be an {family} address, to match the {name} CIDR {first}"
                 ));
             }
         }

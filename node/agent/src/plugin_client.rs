@@ -23,7 +23,7 @@ impl Socket {
     pub fn at(path: &Path) -> Result<Socket, String> {
         let name = path.file_name().and_then(|name| name.to_str());
         let (Some(parent), Some(name)) = (path.parent(), name) else {
-            return Err(format!("{} is no socket", path.display()));
+            return Err(format!("{} is not a valid socket path", path.display()));
         };
         let failed = |error: &dyn std::fmt::Display| format!("{}: {error}", path.display());
         let directory = File::open(parent).map_err(|error| failed(&error))?;
@@ -46,7 +46,7 @@ pub(crate) async fn call_with_timeout<T>(
         Ok(Ok(response)) => return Ok(response.into_inner()),
         Ok(Err(status)) => (format!("{:?}", status.code()), status.message().to_owned()),
         Err(_) => {
-            let message = format!("no answer within {} s", limit.as_secs());
+            let message = format!("no response within {} s", limit.as_secs());
             ("DeadlineExceeded".to_owned(), message)
         }
     };

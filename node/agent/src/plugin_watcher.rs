@@ -118,7 +118,7 @@ async fn register(watcher: &PluginWatcher, socket: &Path) -> Result<RegisteredDr
     };
     // One that does not want to know is taken all the same.
     if let Err(error) = plugin_client::notify_registration_status(socket, outcome).await {
-        tracing::debug!(socket = %socket.display(), error, "a driver was not told of its registration");
+        tracing::debug!(socket = %socket.display(), error, "failed to notify a driver of its registration status");
     }
     registered
 }
@@ -177,7 +177,7 @@ impl Plugins {
         self.plugins = kept;
         for (path, plugin) in removed {
             let Some(name) = &plugin.name else { continue };
-            tracing::info!(driver = %name, "a driver has left");
+            tracing::info!(driver = %name, "driver deregistered");
             match name {
                 DriverName::Csi(_) if self.plugins.values().any(|it| it.name == plugin.name) => {}
                 DriverName::Csi(name) => self.storage.deregister(&watcher.volumes, name),
@@ -216,7 +216,7 @@ impl Plugins {
         let registered = match result {
             Ok(registered) => registered,
             Err(error) => {
-                tracing::warn!(socket = %path.display(), error, "a driver is not taken");
+                tracing::warn!(socket = %path.display(), error, "failed to register a driver");
                 if plugin
                     .name
                     .take_if(|it| matches!(it, DriverName::Dra(_)))
@@ -247,7 +247,7 @@ impl Plugins {
         plugin.backoff = INITIAL_BACKOFF;
         let is_new = plugin.name.is_none();
         if is_new {
-            tracing::info!(driver = %name, "a driver has come");
+            tracing::info!(driver = %name, "driver registered");
         }
         plugin.name = Some(name);
         is_new
@@ -287,7 +287,7 @@ pub(crate) async fn run(watcher: Arc<PluginWatcher>, shutdown: CancellationToken
                         wake_pods(&watcher).await;
                     }
                 }
-                Err(error) => tracing::error!(%error, "a driver's registration failed"),
+                Err(error) => tracing::error!(%error, "a driver registration task failed"),
             },
             () = tokio::time::sleep(POLL_INTERVAL) => {}
             () = shutdown.cancelled() => return csi::expand::stop_all(&watcher.volumes),

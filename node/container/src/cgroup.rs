@@ -273,7 +273,7 @@ impl Cgroup {
     pub(crate) fn restrict_devices(&self, rules: &[DeviceRule]) -> Result<(), ContainerError> {
         match layout() {
             Layout::Unified(root) => devices::restrict(&self.directory_in(root), rules)
-                .map_err(|e| self.error("restrict its devices", e)),
+                .map_err(|e| self.error("restrict device access", e)),
             Layout::Hybrid { .. } => Ok(()),
         }
     }
@@ -282,7 +282,7 @@ impl Cgroup {
     pub fn join(&self, pid: u32) -> Result<(), ContainerError> {
         for directory in self.directories() {
             fs::write(directory.join("cgroup.procs"), pid.to_string())
-                .map_err(|e| self.error(&format!("move process {pid} in"), e))?;
+                .map_err(|e| self.error(&format!("add process {pid}"), e))?;
         }
         Ok(())
     }
@@ -304,7 +304,7 @@ impl Cgroup {
                 self.directory_in(mount).join("cgroup.procs"),
                 pid.to_string(),
             )
-            .map_err(|e| self.error(&format!("move process {pid} in"), e))?;
+            .map_err(|e| self.error(&format!("add process {pid}"), e))?;
         }
         Ok(())
     }

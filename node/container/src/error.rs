@@ -23,7 +23,7 @@ pub enum ContainerError {
     InvalidSpec { field: String, message: String },
     #[error("container {id} does not exist")]
     NotFound { id: String },
-    #[error("container {id} exists already")]
+    #[error("container {id} already exists")]
     Exists { id: String },
     #[error("container {id} is not running")]
     NotRunning { id: String },
@@ -34,13 +34,13 @@ pub enum ContainerError {
         operation: String,
         cause: String,
     },
-    #[error("{operation} {path}: {cause}", path = path.display())]
+    #[error("failed to {operation} {path}: {cause}", path = path.display())]
     Io {
         operation: String,
         path: PathBuf,
         cause: String,
     },
-    #[error("cgroup {path}: {operation}: {cause}")]
+    #[error("cgroup {path}: failed to {operation}: {cause}")]
     Cgroup {
         path: String,
         operation: String,

@@ -105,12 +105,12 @@ impl ExecHandle {
             Ok(Some((HelperReply::Started { .. }, _))) => Err(ContainerError::shim(
                 &self.container,
                 "waiting for an exec",
-                "the helper answered out of turn",
+                "unexpected reply from the exec helper",
             )),
             Ok(None) => Err(ContainerError::shim(
                 &self.container,
                 "waiting for an exec",
-                "the helper ended without an answer",
+                "the exec helper exited without replying",
             )),
             Err(e) => Err(ContainerError::shim(
                 &self.container,

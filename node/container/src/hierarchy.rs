@@ -125,7 +125,7 @@ mod tests {
             unified,
         } = parse_layout(mounts, |_| String::new())
         else {
-            panic!("a hybrid host was taken for v2");
+            panic!("a hybrid host was detected as cgroup v2");
         };
         assert_eq!(
             controllers["cpuacct"],

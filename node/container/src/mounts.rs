@@ -89,7 +89,7 @@ pub fn share(directory: &Path) -> io::Result<()> {
         let inside = |mount: &MountPoint| mount.path.starts_with(&directory);
         if let Some(inner) = mount_points()?.into_iter().find(inside) {
             let inner = inner.path.display();
-            return Err(io::Error::other(format!("{inner} is mounted already")));
+            return Err(io::Error::other(format!("{inner} is already mounted")));
         }
         let none = None::<&str>;
         mount(Some(&directory), &directory, none, MsFlags::MS_BIND, none)?;
@@ -144,7 +144,7 @@ fn containing_mount(path: &Path) -> io::Result<MountPoint> {
     mount_points()?
         .into_iter()
         .find(|mount| mount.id == status.stx_mnt_id)
-        .ok_or_else(|| io::Error::other("it lies in no mount that this process sees"))
+        .ok_or_else(|| io::Error::other("the path is not on any mount visible to this process"))
 }
 
 /// Refuses a volume from which no mount would reach the machine: a storage driver would seem to

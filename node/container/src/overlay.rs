@@ -27,7 +27,7 @@ pub(crate) fn mount(
         return Err(ContainerError::InvalidSpec {
             field: "image".to_string(),
             message: format!(
-                "it has {} layers; the kernel mounts at most {MAX_LAYERS}",
+                "the image has {} layers; the kernel supports at most {MAX_LAYERS}",
                 layers.len()
             ),
         });

@@ -211,7 +211,7 @@ impl Runtime {
             let id = spec.id.clone();
             tokio::spawn(async move { runtime.create(&spec).await })
                 .await
-                .unwrap_or_else(|e| Err(ContainerError::shim(id, "starting it", e)))
+                .unwrap_or_else(|e| Err(ContainerError::shim(id, "starting the container", e)))
         })
     }
 
@@ -241,7 +241,8 @@ impl Runtime {
         spec: &ContainerSpec,
         directory: &Path,
     ) -> Result<Started, ContainerError> {
-        let failed = |e: std::io::Error| ContainerError::shim(&spec.id, "starting it", e);
+        let failed =
+            |e: std::io::Error| ContainerError::shim(&spec.id, "starting the container", e);
         self.warm_cgroup_migration();
         write_json(&directory.join(SPEC_FILE), spec, false)?;
         let (near, far) = control::pair().map_err(failed)?;
@@ -283,8 +284,12 @@ impl Runtime {
                 let cause = log_text
                     .lines()
                     .last()
-                    .unwrap_or("it ended without an answer");
-                Err(ContainerError::shim(&spec.id, "starting it", cause))
+                    .unwrap_or("the shim exited without replying");
+                Err(ContainerError::shim(
+                    &spec.id,
+                    "starting the container",
+                    cause,
+                ))
             }
             Ok(Err(e)) => {
                 shim.kill().await;
@@ -453,7 +458,7 @@ impl Runtime {
             }
         })
         .await
-        .unwrap_or_else(|e| Err(ContainerError::shim(&spec.id, "deleting it", e)))
+        .unwrap_or_else(|e| Err(ContainerError::shim(&spec.id, "deleting the container", e)))
     }
 
     /// Resource use now.
@@ -528,7 +533,7 @@ impl Runtime {
                         (true, None) => Err(ContainerError::shim(
                             id,
                             "starting an exec",
-                            "no terminal came back",
+                            "the exec helper did not return a terminal",
                         )),
                         (false, _) => pipes.into_handle(pid, control, helper, id).map_err(failed),
                     }
@@ -543,7 +548,7 @@ impl Runtime {
                     let cause = log_text
                         .lines()
                         .last()
-                        .unwrap_or("it ended without an answer");
+                        .unwrap_or("the exec helper exited without replying");
                     Err(ContainerError::shim(id, "starting an exec", cause))
                 }
                 Ok(Err(e)) => Err(failed(e)),

@@ -119,7 +119,9 @@ impl Runtime {
             let created =
                 tokio::task::spawn_blocking(move || runtime.create_sandbox_blocking(&spec))
                     .await
-                    .unwrap_or_else(|e| Err(ContainerError::shim(uid, "creating its sandbox", e)));
+                    .unwrap_or_else(|e| {
+                        Err(ContainerError::shim(uid, "creating the pod sandbox", e))
+                    });
             // Only now: the first move would keep the pod's own group from being made.
             self.warm_cgroup_migration();
             created
@@ -136,7 +138,9 @@ impl Runtime {
             let uid = pod_uid.to_string();
             tokio::task::spawn_blocking(move || runtime.remove_sandbox_blocking(&uid))
                 .await
-                .unwrap_or_else(|e| Err(ContainerError::shim(pod_uid, "removing its sandbox", e)))
+                .unwrap_or_else(|e| {
+                    Err(ContainerError::shim(pod_uid, "removing the pod sandbox", e))
+                })
         })
     }
 
@@ -187,7 +191,7 @@ impl Runtime {
             // Also one that could not be written down, as on a full disk: the next try begins anew.
             Err(error) => {
                 if let Err(cleanup) = self.remove_sandbox_blocking(&spec.pod_uid) {
-                    tracing::warn!(pod = spec.pod_uid, %cleanup, "a failed sandbox left remains");
+                    tracing::warn!(pod = spec.pod_uid, %cleanup, "failed to clean up a partially created pod sandbox");
                 }
                 Err(error)
             }
@@ -262,7 +266,7 @@ impl Runtime {
         users: Option<&Users>,
     ) -> Result<ProcessIdentity, ContainerError> {
         let failed = |e: std::io::Error| {
-            ContainerError::create(format!("cannot start the pod's pid namespace: {e}"))
+            ContainerError::create(format!("failed to create the pod's PID namespace: {e}"))
         };
         let cgroup = Cgroup::new(format!("{}/init", pod.path()));
         cgroup.create()?;
@@ -272,7 +276,7 @@ impl Runtime {
         self.run_helper(&arguments)
             .map_err(failed)?
             .and_then(|packet| serde_json::from_slice::<ProcessIdentity>(&packet).ok())
-            .ok_or_else(|| failed(std::io::Error::other("no answer from its first process")))
+            .ok_or_else(|| failed(std::io::Error::other("no reply from the init process")))
     }
 
     /// Runs one of the shim's subcommands to its end; answers the packet that it has sent.
@@ -374,7 +378,7 @@ fn pin_namespaces(
     }
     let work = || -> Result<(), ContainerError> {
         unshare(flags).map_err(|e| {
-            ContainerError::create(format!("cannot create the pod's namespaces: {e}"))
+            ContainerError::create(format!("failed to create the pod's namespaces: {e}"))
         })?;
         if uts.is_some() {
             set_hostname(spec)?;
@@ -393,7 +397,7 @@ fn pin_namespaces(
     std::thread::scope(|scope| {
         scope.spawn(work).join().unwrap_or_else(|_| {
             Err(ContainerError::create(
-                "creating the pod's namespaces panicked",
+                "the thread that creates the pod's namespaces panicked",
             ))
         })
     })
@@ -403,7 +407,7 @@ fn pin_namespaces(
 pub(crate) fn set_hostname(spec: &SandboxSpec) -> Result<(), ContainerError> {
     let name = &spec.hostname;
     nix::unistd::sethostname(name)
-        .map_err(|e| ContainerError::create(format!("cannot set hostname {name:?}: {e}")))
+        .map_err(|e| ContainerError::create(format!("failed to set hostname {name:?}: {e}")))
 }
 
 /// In the ipc namespace that the calling thread is in.
@@ -414,7 +418,7 @@ pub(crate) fn set_sysctls(spec: &SandboxSpec) -> Result<(), ContainerError> {
         }
         let path = PathBuf::from("/proc/sys").join(name.replace('.', "/"));
         fs::write(&path, value)
-            .map_err(|e| ContainerError::create(format!("cannot set sysctl {name}: {e}")))?;
+            .map_err(|e| ContainerError::create(format!("failed to set sysctl {name}: {e}")))?;
     }
     Ok(())
 }

@@ -24,7 +24,7 @@ pub(crate) fn set_exec_label(label: &str) -> io::Result<()> {
     if rustix::fs::fstatfs(&proc)?.f_type != PROC_SUPER_MAGIC
         || rustix::fs::fstat(&proc)?.st_ino != PROC_ROOT_INODE
     {
-        return Err(io::Error::other("something else is mounted at /proc"));
+        return Err(io::Error::other("/proc is not the root of a procfs mount"));
     }
     let (path, flags) = ("thread-self/attr/exec", OFlags::WRONLY | OFlags::CLOEXEC);
     let file = rustix::fs::openat2(&proc, path, flags, Mode::empty(), ResolveFlags::NO_XDEV)?;

@@ -396,12 +396,12 @@ impl ContainerSpec {
             return invalid("command", "no command specified");
         }
         if self.args.iter().any(|a| a.contains('\0')) {
-            return invalid("command", "a zero byte cannot be passed to a program");
+            return invalid("command", "arguments must not contain a NUL byte");
         }
         let has_nul =
             |(name, value): &&(String, String)| name.contains('\0') || value.contains('\0');
         if let Some((name, _)) = self.env.iter().find(has_nul) {
-            let message = format!("the value of {name:?} holds a zero byte, which no variable can");
+            let message = format!("environment variable {name:?} must not contain a NUL byte");
             return invalid("env", &message);
         }
         if self.layers.is_empty() {
@@ -433,8 +433,9 @@ impl ContainerSpec {
         if self.namespaces.users.is_some()
             && let Some(id) = ids.find(|id| *id >= USERNS_ID_COUNT)
         {
-            let message =
-                format!("{id} is not among the {USERNS_ID_COUNT} users and groups of the pod");
+            let message = format!(
+                "ID {id} is outside the {USERNS_ID_COUNT} UIDs and GIDs mapped into the pod's user namespace"
+            );
             return invalid("securityContext", &message);
         }
         if self.log.max_files == 0 || self.log.max_bytes == 0 {

@@ -98,10 +98,10 @@ pub(crate) fn read_json<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, C
         Ok(record) => Ok(Some(record)),
         Err(error) => {
             let aside = path.with_extension("broken");
-            tracing::error!(path = %path.display(), %error, aside = %aside.display(), "a broken record is set aside");
+            tracing::error!(path = %path.display(), %error, aside = %aside.display(), "state file is corrupt, moving it aside");
             match fs::rename(path, &aside) {
                 Ok(()) => Ok(None),
-                Err(e) => Err(ContainerError::io("set aside", path, e)),
+                Err(e) => Err(ContainerError::io("rename corrupt state file", path, e)),
             }
         }
     }

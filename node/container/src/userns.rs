@@ -32,7 +32,7 @@ impl Runtime {
         directory: &Path,
     ) -> Result<(), ContainerError> {
         let failed = |e: &dyn std::fmt::Display| {
-            ContainerError::create(format!("cannot create the pod's user namespace: {e}"))
+            ContainerError::create(format!("failed to create the pod's user namespace: {e}"))
         };
         if !supports_user_namespaces() {
             let message =
@@ -43,7 +43,7 @@ impl Runtime {
         let directory = directory.display().to_string();
         let reply = self.run_helper(&["namespaces".to_string(), directory, spec_json]);
         let reply = reply.map_err(|e| failed(&e))?;
-        let reply = reply.ok_or_else(|| failed(&"the helper ended without an answer"))?;
+        let reply = reply.ok_or_else(|| failed(&"the helper exited without replying"))?;
         serde_json::from_slice::<Result<(), ContainerError>>(&reply).map_err(|e| failed(&e))?
     }
 }

@@ -89,11 +89,11 @@ pub(crate) fn read_exit(directory: &Path, spec: &ContainerSpec) -> Exit {
     Cgroup::new(spec.cgroup_path()).kill();
     let exit = lost_exit(
         &spec.id,
-        "it ended before the container did; the container was killed",
+        "the shim exited before the container; the container was killed",
         started_at,
     );
     if let Err(error) = write_json(&path, &exit, true) {
-        tracing::warn!(container = spec.id, %error, "could not record a lost container");
+        tracing::warn!(container = spec.id, %error, "failed to record the exit of a lost container");
     }
     exit
 }
@@ -105,6 +105,6 @@ pub(crate) fn lost_exit(id: &str, cause: &str, started_at: Option<Timestamp>) ->
         oom_killed: false,
         started_at,
         finished_at: Timestamp::now(),
-        error: Some(ContainerError::shim(id, "watching it", cause)),
+        error: Some(ContainerError::shim(id, "watching the container", cause)),
     }
 }

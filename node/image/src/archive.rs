@@ -58,7 +58,7 @@ pub(crate) fn import(
     }
     match docker {
         Some(bytes) => opened.docker(&bytes, name),
-        None => Err(opened.invalid("it has neither manifest.json nor index.json")),
+        None => Err(opened.invalid("the archive contains neither manifest.json nor index.json")),
     }
 }
 
@@ -184,7 +184,7 @@ impl<'a> ExtractedArchive<'a> {
         };
         let named = manifest::read(manifest, &self.display_name)?.layers;
         for (stored, named) in stored.iter().zip(&named) {
-            digest::compare("a layer's file", &stored.digest, &named.digest)?;
+            digest::compare("layer blob", &stored.digest, &named.digest)?;
         }
         blobs.put(manifest, &temporary).map(Some)
     }
@@ -198,7 +198,7 @@ impl<'a> ExtractedArchive<'a> {
             let config: ConfigFile = serde_json::from_slice(&bytes)
                 .map_err(|e| self.invalid(format!("{}: {e}", entry.config)))?;
             if config.rootfs.diff_ids.len() != entry.layers.len() {
-                return Err(self.invalid("its configuration and manifest name different layers"));
+                return Err(self.invalid("the image config and the manifest list different layers"));
             }
             for (layer, diff_id) in entry.layers.iter().zip(&config.rootfs.diff_ids) {
                 if !crate::reference::is_digest(diff_id) {
@@ -223,7 +223,7 @@ impl<'a> ExtractedArchive<'a> {
 
     fn layout(&self, bytes: &[u8], name: Option<&Reference>) -> Result<Vec<Imported>, ImageError> {
         let Document::Index(list) = manifest::parse(bytes, &self.display_name)? else {
-            return Err(self.invalid("index.json is no index"));
+            return Err(self.invalid("index.json is not an image index"));
         };
         let distinct: BTreeSet<&String> = list.iter().map(|entry| &entry.digest).collect();
         let mut images: Vec<Imported> = Vec::new();
@@ -277,10 +277,12 @@ impl<'a> ExtractedArchive<'a> {
     ) -> Result<Vec<Reference>, ImageError> {
         match wanted {
             Some(_) if images > 1 => Err(self.invalid(format!(
-                "it holds {images} images; one name cannot be all theirs"
+                "the archive contains {images} images, so a single name cannot be applied"
             ))),
             Some(wanted) => Ok(vec![wanted.clone()]),
-            None if own.is_empty() => Err(self.invalid("it names no image; give it a name")),
+            None if own.is_empty() => {
+                Err(self.invalid("the archive does not name the image; specify a name"))
+            }
             None => Ok(own),
         }
     }

@@ -53,7 +53,7 @@ impl Blobs {
         File::open(file)
             .and_then(|file| file.sync_all())
             .and_then(|()| fs::rename(file, &target))
-            .map_err(|e| ImageError::io("keep", &target, e))
+            .map_err(|e| ImageError::io("store", &target, e))
     }
 
     /// Keeps a document; `temporary` is a name of the caller's own on the same file system.
@@ -97,7 +97,7 @@ impl Blobs {
         File::open(&path)
             .and_then(|file| file.take(MAX_DOCUMENT_BYTES).read_to_end(&mut bytes))
             .map_err(|e| ImageError::io("read", &path, e))?;
-        digest::verify("a document of the store", &bytes, digest)?;
+        digest::verify("stored blob", &bytes, digest)?;
         Ok(bytes)
     }
 
@@ -120,7 +120,7 @@ impl Blobs {
 
     /// Removes all but these; answers the bytes freed.
     pub fn sweep(&self, needed: &BTreeSet<String>) -> Result<u64, ImageError> {
-        let failed = |e: io::Error| ImageError::io("sweep", &self.root, e);
+        let failed = |e: io::Error| ImageError::io("prune", &self.root, e);
         let mut freed = 0;
         for entry in fs::read_dir(&self.root).map_err(failed)?.flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();

@@ -158,7 +158,9 @@ impl ImageStore {
     ) -> BoxFuture<'a, Result<Image, BuildError>> {
         Box::pin(async move {
             let blobs = self.inner.blobs.as_ref().ok_or_else(|| {
-                BuildError::Context("this store does not keep what images are made of".to_owned())
+                BuildError::Context(
+                    "this image store does not retain blobs and cannot build images".to_owned(),
+                )
             })?;
             let tags = options
                 .tags
@@ -168,7 +170,7 @@ impl ImageStore {
                         digest: Some(_), ..
                     } => Err(ImageError::InvalidReference {
                         reference: tag.clone(),
-                        cause: "a digest is what building answers; a tag is wanted".to_owned(),
+                        cause: "a build target must be a tag, not a digest".to_owned(),
                     }),
                     reference => Ok(key(&reference)),
                 })
@@ -214,7 +216,7 @@ impl ImageStore {
                 .filter(|name| !builder.used_args.contains(*name));
             for name in unused.filter(|name| !stage::is_predefined_arg(name)) {
                 executor.on_progress(Progress::Warning(&format!(
-                    "--build-arg {name}: no ARG of {file} has this name"
+                    "--build-arg {name} is unused: {file} has no ARG with this name"
                 )));
             }
             self.finish(blobs, draft, &tags)
@@ -251,8 +253,7 @@ fn context(directory: &Path) -> Result<PathBuf, BuildError> {
     match found.is_dir() {
         true => Ok(found),
         false => Err(failed(
-            "this is a file; the folder that is built from is wanted, and -f names the Dockerfile"
-                .to_owned(),
+            "the build context must be a directory; use -f to specify the Dockerfile".to_owned(),
         )),
     }
 }
@@ -287,8 +288,8 @@ fn dockerfile(context: &Path, given: Option<&Path>) -> Result<(PathBuf, Vec<u8>)
         .filter(|name| name.to_lowercase().contains("dockerfile"))
         .min();
     let hint = match similar {
-        Some(name) => format!("rename {name} to Dockerfile, or name it: -f {name}"),
-        None => "make one, or name it by -f".to_owned(),
+        Some(name) => format!("rename {name} to Dockerfile, or pass -f {name}"),
+        None => "create one, or specify its path with -f".to_owned(),
     };
     Err(BuildError::Context(format!(
         "there is no Dockerfile in {}: {hint}",
@@ -356,7 +357,7 @@ impl<'a> Builder<'a> {
     ) -> Result<Draft, DockerfileError> {
         let at = |it: &Instruction, message: String| {
             let hint = match message.contains("No space left on device") {
-                true => ": `trireme image prune` frees what no image needs",
+                true => "; run `trireme image prune` to remove unused data",
                 false => "",
             };
             DockerfileError {
@@ -382,7 +383,7 @@ impl<'a> Builder<'a> {
                 DockerfileError {
                     line: 1,
                     message: format!(
-                        "there is no stage {wanted:?}; FROM … AS names {}",
+                        "build stage {wanted:?} not found; named stages: {}",
                         match names.is_empty() {
                             true => "none".to_owned(),
                             false => names.join(", "),
@@ -500,7 +501,7 @@ impl<'a> Builder<'a> {
         let stage = &self.stages[number];
         let image = self.expand(stage.image, &self.globals)?;
         if image.is_empty() {
-            return Err("the image's name is empty: give its ARG a value".to_owned());
+            return Err("the base image name is empty; set a value for its ARG".to_owned());
         }
         if let InstructionKind::From {
             platform: Some(platform),
@@ -511,7 +512,7 @@ impl<'a> Builder<'a> {
             let own = &self.globals["BUILDPLATFORM"];
             if platform != *own && !platform.is_empty() {
                 return Err(format!(
-                    "images for {platform} cannot be built here: this machine is {own}"
+                    "cannot build for platform {platform}: the host platform is {own}"
                 ));
             }
         }
@@ -533,12 +534,12 @@ impl<'a> Builder<'a> {
         let pulled = self.store.pull(name, &PullSecrets::none()).await;
         let image = pulled.map_err(|e| {
             format!(
-                "{e}. `trireme image list` says what is here; `trireme image import` takes an archive; a registry's mirror \
-                 or password belongs into --registries"
+                "{e}. Use `trireme image list` to see local images, `trireme image import` to import an archive, \
+                 or --registries to configure a mirror or credentials"
             )
         })?;
         let found = self.layers_of(&image).map_err(to_message)?;
-        let (config, layers) = found.ok_or("it did not come whole: try again")?;
+        let (config, layers) = found.ok_or("the pulled image is incomplete; try again")?;
         Draft::from_base(&config, layers)
     }
 

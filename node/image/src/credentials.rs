@@ -118,7 +118,7 @@ fn credential(key: &str, auth: DockerAuth) -> Result<Option<Credential>, ImageEr
     };
     decode_basic(&encoded).map(Some).ok_or_else(|| {
         invalid_secret(format!(
-            "auths[{key:?}].auth is not base64 of user:password"
+            "auths[{key:?}].auth is not a base64-encoded user:password pair"
         ))
     })
 }

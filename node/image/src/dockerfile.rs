@@ -51,14 +51,14 @@ pub(crate) fn parse(bytes: &[u8]) -> Result<Dockerfile, DockerfileError> {
     else {
         return Err(DockerfileError::new(
             1,
-            "it has no FROM, which says what the image is built on (`FROM scratch` is nothing)",
+            "the Dockerfile has no FROM instruction; specify a base image, or `FROM scratch` for an empty one",
         ));
     };
     if !matches!(first.kind, InstructionKind::From { .. }) {
         return Err(DockerfileError::new(
             first.line,
             format!(
-                "{} comes before any FROM, which says what the image is built on",
+                "{} must come after a FROM instruction, which specifies the base image",
                 first.keyword()
             ),
         ));

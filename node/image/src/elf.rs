@@ -180,8 +180,8 @@ pub(crate) fn dependency_closure(program: &Path) -> Result<(Vec<u8>, Vec<Depende
         cause,
     };
     let bytes = read(program)?;
-    let top = headers(&bytes)
-        .ok_or_else(|| invalid(program, "it is no 64-bit ELF program".to_owned()))?;
+    let top =
+        headers(&bytes).ok_or_else(|| invalid(program, "not a 64-bit ELF binary".to_owned()))?;
     let machine = top.machine;
     let cache = fs::read(CACHE)
         .map(|bytes| read_cache(&bytes))
@@ -202,7 +202,7 @@ pub(crate) fn dependency_closure(program: &Path) -> Result<(Vec<u8>, Vec<Depende
             if names.len() > MAX_LIBRARIES {
                 return Err(invalid(
                     program,
-                    format!("it needs more than {MAX_LIBRARIES} libraries"),
+                    format!("the binary needs more than {MAX_LIBRARIES} shared libraries"),
                 ));
             }
             let fits = |candidate: &PathBuf| -> Option<(PathBuf, Vec<u8>, Headers)> {
@@ -213,7 +213,7 @@ pub(crate) fn dependency_closure(program: &Path) -> Result<(Vec<u8>, Vec<Depende
             let (at, bytes, headers) = candidates(name, &path, &found, &cache)
                 .iter()
                 .find_map(fits)
-                .ok_or_else(|| invalid(&path, format!("its library {name} is nowhere")))?;
+                .ok_or_else(|| invalid(&path, format!("shared library {name} not found")))?;
             needed.insert(at.clone(), bytes);
             open.push((at, headers));
         }

@@ -17,7 +17,9 @@ pub enum ImageError {
     /// The registry could not be reached, or answered otherwise than it should.
     #[error("failed to pull image {reference:?}: {cause}")]
     Pull { reference: String, cause: String },
-    #[error("image {reference:?} has no manifest for platform {platform}; it has {available}")]
+    #[error(
+        "image {reference:?} has no manifest for platform {platform}; available platforms: {available}"
+    )]
     NoPlatform {
         reference: String,
         platform: String,
@@ -44,18 +46,20 @@ pub enum ImageError {
     #[error("image {reference:?} is not on this node")]
     Absent { reference: String },
     /// Another process swept the store between a layer's coming and its image's.
-    #[error("layer {layer} was removed while its image came: try again")]
+    #[error("layer {layer} was removed while its image was being added; try again")]
     LayerRemoved { layer: String },
     /// The store keeps the image for its own containers only, or not whole.
-    #[error("image {reference:?} is not whole here: `trireme image pull` fetches what is missing")]
+    #[error(
+        "image {reference:?} is incomplete in the local store; run `trireme image pull` to fetch the missing blobs"
+    )]
     Incomplete { reference: String },
-    #[error("another `trireme image` is at work in {store}: let it end, or interrupt it", store = store.display())]
+    #[error("another `trireme image` command is using {store}; wait for it to finish, or interrupt it", store = store.display())]
     Busy { store: PathBuf },
     #[error("failed to push image {reference:?}: {cause}")]
     Push { reference: String, cause: String },
-    #[error("registries configuration {path}: {cause}", path = path.display())]
+    #[error("invalid registries configuration {path}: {cause}", path = path.display())]
     Registries { path: PathBuf, cause: String },
-    #[error("pull secret: {cause}")]
+    #[error("invalid pull secret: {cause}")]
     PullSecret { cause: String },
     /// The user or group a container is to run as is not in the image.
     #[error("unable to find {kind} {name}: no matching entries in {file} of the image")]
@@ -64,7 +68,7 @@ pub enum ImageError {
         name: String,
         file: &'static str,
     },
-    #[error("{operation} {path}: {cause}", path = path.display())]
+    #[error("failed to {operation} {path}: {cause}", path = path.display())]
     Io {
         operation: String,
         path: PathBuf,

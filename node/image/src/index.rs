@@ -151,6 +151,6 @@ fn stamp(path: &Path) -> Result<Option<Stamp>, ImageError> {
             bytes: metadata.len(),
         })),
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        Err(e) => Err(ImageError::io("look at", path, e)),
+        Err(e) => Err(ImageError::io("stat", path, e)),
     }
 }

@@ -190,7 +190,7 @@ impl Layers {
         let source = other.directory(digest);
         let building = self.temporary("layer");
         let shared = link_tree(&source, &building)
-            .map_err(|e| ImageError::io("link the files of", &source, e))
+            .map_err(|e| ImageError::io("hard-link the files of", &source, e))
             .and_then(|()| self.commit(&building, digest));
         if shared.is_err() {
             let _ = fs::remove_dir_all(&building);

@@ -88,7 +88,7 @@ pub(crate) fn parse(bytes: &[u8], reference: &str) -> Result<Document, ImageErro
         } => {
             if layers.len() > MAX_LAYERS {
                 return Err(invalid(format!(
-                    "it has {} layers; at most {MAX_LAYERS} can be mounted",
+                    "the image has {} layers; at most {MAX_LAYERS} can be mounted",
                     layers.len()
                 )));
             }
@@ -103,7 +103,8 @@ pub(crate) fn parse(bytes: &[u8], reference: &str) -> Result<Document, ImageErro
         Raw {
             schema_version: 1, ..
         } => Err(invalid(
-            "manifest: schema 1 is not supported; push it again with a current tool".to_string(),
+            "manifest: schema 1 is not supported; push the image again with a current tool"
+                .to_string(),
         )),
         _ => Err(invalid(
             "manifest: neither an image nor an index".to_string(),
@@ -136,7 +137,7 @@ pub(crate) fn read(bytes: &[u8], reference: &str) -> Result<Manifest, ImageError
         Document::Manifest(manifest) => Ok(manifest),
         Document::Index(_) => Err(ImageError::InvalidImage {
             reference: reference.to_string(),
-            cause: "an index within an index".to_string(),
+            cause: "nested image indexes are not supported".to_string(),
         }),
     }
 }
@@ -216,7 +217,7 @@ mod tests {
             digest("c")
         );
         let Ok(Document::Index(list)) = parse(text.as_bytes(), "x") else {
-            panic!("no index");
+            panic!("expected an index");
         };
         assert_eq!(
             select_platform(&list, "x").expect("choice").digest,

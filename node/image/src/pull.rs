@@ -200,10 +200,10 @@ pub(crate) fn parse_config(
         cause,
     };
     let config: ConfigFile =
-        serde_json::from_slice(bytes).map_err(|e| invalid(format!("configuration: {e}")))?;
+        serde_json::from_slice(bytes).map_err(|e| invalid(format!("invalid image config: {e}")))?;
     if config.rootfs.diff_ids.len() != manifest.layers.len() {
         return Err(invalid(format!(
-            "its configuration names {} layers, its manifest {}",
+            "the image config lists {} layers, but the manifest lists {}",
             config.rootfs.diff_ids.len(),
             manifest.layers.len()
         )));
@@ -256,7 +256,7 @@ pub(crate) async fn fetch_layers(
         return Err(ImageError::Pull {
             reference: reference.to_string(),
             cause: format!(
-                "it is too large: its layers need {missing} bytes, and {free} are free at {}",
+                "the image is too large: its layers need {missing} bytes, but only {free} are free at {}",
                 store.root.display()
             ),
         });

@@ -88,7 +88,7 @@ impl ImageStore {
                 .iter()
                 .any(|it| it.kind == RegistryErrorKind::Denied);
             let hint = match denied {
-                true => "; name and password belong into --registries, under configs",
+                true => "; set the username and password under `configs` in the --registries file",
                 false => "",
             };
             Err(ImageError::Push {
@@ -127,11 +127,12 @@ impl Session {
             .get(LOCATION)
             .and_then(|it| it.to_str().ok());
         let location = location.and_then(|it| begin.join(it).ok());
-        let mut location: Url = location
-            .ok_or_else(|| self.other("it does not say where to send a layer".to_string()))?;
+        let mut location: Url = location.ok_or_else(|| {
+            self.other("the registry did not return an upload location".to_string())
+        })?;
         location.query_pairs_mut().append_pair("digest", digest);
         let path = blobs.path(digest);
-        let disk = |e: io::Error| self.other(format!("read {}: {e}", path.display()));
+        let disk = |e: io::Error| self.other(format!("failed to read {}: {e}", path.display()));
         let size = std::fs::metadata(&path).map_err(disk)?.len();
         let sent = self
             .send_authenticated(|client| {

@@ -244,7 +244,10 @@ fn host_config(config: &FileConfig) -> Result<HostConfig, String> {
                 password: auth.password.clone(),
             })
         } else if !auth.auth.is_empty() {
-            Some(decode_basic(&auth.auth).ok_or("auth.auth: not base64 of user:password")?)
+            Some(
+                decode_basic(&auth.auth)
+                    .ok_or("auth.auth: not a base64-encoded user:password pair")?,
+            )
         } else {
             None
         };
@@ -265,7 +268,7 @@ fn host_config(config: &FileConfig) -> Result<HostConfig, String> {
                 parsed.identity = Some(identity);
             }
             (None, None) => {}
-            _ => return Err("tls: cert_file and key_file go together".to_string()),
+            _ => return Err("tls: cert_file and key_file must be set together".to_string()),
         }
     }
     Ok(parsed)

@@ -208,7 +208,11 @@ impl Session {
                 .await
             {
                 Err(e) if e.is_retryable() && attempts < MAX_ATTEMPTS => {
-                    tracing::debug!(blob = name, error = e.message, "download broken off");
+                    tracing::debug!(
+                        blob = name,
+                        error = e.message,
+                        "blob download failed, retrying"
+                    );
                     tokio::time::sleep(backoff).await;
                     backoff *= 2;
                     attempts += 1;
@@ -226,7 +230,8 @@ impl Session {
         reached: &mut impl FnMut(u64),
     ) -> Result<(), RegistryError> {
         let mut response = self.get(self.url("blobs", name)?).await?;
-        let disk = |e: std::io::Error| self.other(format!("write {}: {e}", target.display()));
+        let disk =
+            |e: std::io::Error| self.other(format!("failed to write {}: {e}", target.display()));
         let mut file = tokio::fs::File::create(target).await.map_err(disk)?;
         let mut hash = Hashing::new(std::io::sink());
         while let Some(chunk) = response.chunk().await.map_err(|e| self.network(&e))? {
@@ -234,7 +239,7 @@ impl Session {
             let _ = std::io::Write::write_all(&mut hash, &chunk);
             if hash.bytes > size_bytes {
                 return Err(self.other(format!(
-                    "{}: blob {name} is longer than the {size_bytes} bytes its manifest says",
+                    "{}: blob {name} is longer than the {size_bytes} bytes declared in the manifest",
                     self.endpoint.url
                 )));
             }
@@ -243,7 +248,7 @@ impl Session {
         }
         if hash.bytes < size_bytes {
             return Err(self.other(format!(
-                "{}: blob {name} ends after {} of the {size_bytes} bytes its manifest says",
+                "{}: blob {name} ends after {} of the {size_bytes} bytes declared in the manifest",
                 self.endpoint.url, hash.bytes
             )));
         }
@@ -328,7 +333,7 @@ impl Session {
         while let Some(chunk) = response.chunk().await.map_err(|e| self.network(&e))? {
             if (bytes.len() + chunk.len()) as u64 > limit_bytes {
                 return Err(self.other(format!(
-                    "{}: the answer exceeds {limit_bytes} bytes",
+                    "{}: the response exceeds {limit_bytes} bytes",
                     self.endpoint.url
                 )));
             }
@@ -363,8 +368,9 @@ impl Session {
     async fn token(&self, parameters: &str) -> Result<String, RegistryError> {
         let parameter = |name: &str| challenge_parameter(parameters, name);
         let realm = parameter("realm")
-            .ok_or_else(|| self.other("the challenge names no realm".to_string()))?;
-        let mut url = Url::parse(&realm).map_err(|e| self.other(format!("realm {realm}: {e}")))?;
+            .ok_or_else(|| self.other("the WWW-Authenticate challenge has no realm".to_string()))?;
+        let mut url = Url::parse(&realm)
+            .map_err(|e| self.other(format!("invalid token realm {realm}: {e}")))?;
         let scope = parameter("scope")
             .unwrap_or_else(|| format!("repository:{}:pull", self.endpoint.repository));
         let service = parameter("service").unwrap_or_default();
@@ -400,17 +406,17 @@ impl Session {
         let response = request.send().await.map_err(|e| self.network(&e))?;
         if !response.status().is_success() {
             let mut error = self.response_error(response).await;
-            error.message = format!("{}: no token from {realm}", error.message);
+            error.message = format!("{}: failed to get a token from {realm}", error.message);
             return Err(error);
         }
         let body = self.body(response, MAX_TOKEN_BYTES).await?;
         let parsed: TokenResponse = serde_json::from_slice(&body)
-            .map_err(|e| self.other(format!("token from {realm}: {e}")))?;
+            .map_err(|e| self.other(format!("invalid token response from {realm}: {e}")))?;
         parsed
             .token
             .or(parsed.access_token)
             .map(|token| format!("Bearer {token}"))
-            .ok_or_else(|| self.other(format!("no token in the answer of {realm}")))
+            .ok_or_else(|| self.other(format!("the response from {realm} contains no token")))
     }
 }
 

@@ -126,7 +126,7 @@ impl Unpacker {
             Some(text) if text.starts_with(WHITEOUT_PREFIX) => {
                 let hidden = &text[WHITEOUT_PREFIX.len()..];
                 if hidden.is_empty() || hidden == "." || hidden == ".." {
-                    return Err(self.entry_error(name, "a whiteout of nothing"));
+                    return Err(self.entry_error(name, "invalid whiteout name"));
                 }
                 whiteout(&parent, hidden)
             }
@@ -161,7 +161,7 @@ impl Unpacker {
             value
                 .ok()
                 .and_then(|v| u32::try_from(v).ok())
-                .ok_or_else(|| self.entry_error(name, format!("bad {what}")))
+                .ok_or_else(|| self.entry_error(name, format!("invalid {what}")))
         };
         let mut attributes = Attributes {
             mode: number(&old.mode, header.mode().map(u64::from), "mode")? & 0o7777,
@@ -282,11 +282,11 @@ impl Unpacker {
             EntryType::Link => {
                 let target = entry
                     .link_name_bytes()
-                    .ok_or_else(|| io::Error::other("a hard link to nothing"))?;
+                    .ok_or_else(|| io::Error::other("hard link has no target"))?;
                 let target = relative(&target).map_err(io::Error::other)?;
                 let target_name = target
                     .file_name()
-                    .ok_or_else(|| io::Error::other("a hard link to the root directory"))?;
+                    .ok_or_else(|| io::Error::other("hard link targets the root directory"))?;
                 let directory =
                     open_dir_in_root(&self.root, target.parent().unwrap_or(Path::new("")))?;
                 rustix::fs::linkat(&directory, target_name, parent, name, AtFlags::empty())?;
@@ -295,7 +295,7 @@ impl Unpacker {
             EntryType::Symlink => {
                 let target = entry
                     .link_name_bytes()
-                    .ok_or_else(|| io::Error::other("a symlink to nothing"))?;
+                    .ok_or_else(|| io::Error::other("symlink has no target"))?;
                 rustix::fs::symlinkat(OsStr::from_bytes(&target), parent, name)?;
                 self.set_attributes(parent, name, attributes, true)
             }
@@ -315,7 +315,7 @@ impl Unpacker {
                 self.set_attributes(parent, name, attributes, true)
             }
             other => Err(io::Error::other(format!(
-                "unknown kind of entry {:?}",
+                "unsupported tar entry type {:?}",
                 other.as_byte() as char
             ))),
         }
@@ -389,7 +389,7 @@ fn parsed<T: std::str::FromStr>(text: Option<&str>) -> Option<T> {
 /// The name as a path below the root; `..` has no business in an archive.
 fn relative(name: &[u8]) -> Result<PathBuf, &'static str> {
     if name.contains(&0) {
-        return Err("a zero byte in a name");
+        return Err("the entry name contains a NUL byte");
     }
     let mut path = PathBuf::new();
     for component in Path::new(OsStr::from_bytes(name)).components() {

@@ -168,7 +168,11 @@ async fn builds_layers_and_reuses_cache() {
     // The same again, and in another store: times of directories do not count.
     let again = fixture.build("app:2", &executor).await.expect("built");
     assert_eq!(again.id, image.id);
-    assert_eq!(executor.events().len(), 5, "what made layers");
+    assert_eq!(
+        executor.events().len(),
+        5,
+        "every layer-producing step should be a cache hit"
+    );
     let other = open(&fixture.scratch.path().join("other"), "").await;
     let options = fixture.options("app");
     let other = other.build(&options, &executor).await.expect("built");
@@ -235,12 +239,12 @@ async fn errors_name_the_line() {
     for (text, expected) in [
         (
             "FROM scratch\nCOPY hello.sh /app",
-            "Dockerfile:2: COPY hello.sh /app: there is no hello.sh",
+            "Dockerfile:2: COPY hello.sh /app: hello.sh not found",
         ),
-        ("FROM scratch\nCOPY ../x /", "leads out of the folder"),
+        ("FROM scratch\nCOPY ../x /", "is outside the build context"),
         (
             "FROM scratch\nRUN x",
-            "Dockerfile:2: RUN x: there is nothing to run",
+            "Dockerfile:2: RUN x: cannot run a command in an empty image",
         ),
         (
             "FROM scratch\nUSER nobody\nWORKDIR /a",
@@ -250,13 +254,10 @@ async fn errors_name_the_line() {
             "FROM 127.0.0.1:1/none:1",
             "Dockerfile:1: FROM 127.0.0.1:1/none:1: failed to pull",
         ),
-        (
-            "FORM scratch",
-            "Dockerfile:1: there is no instruction \"FORM\"",
-        ),
+        ("FORM scratch", "Dockerfile:1: unknown instruction \"FORM\""),
         (
             "FROM scratch\nADD there /x/\nADD nosuch.tar /",
-            "there is no nosuch.tar",
+            "nosuch.tar not found",
         ),
     ] {
         fixture.write("Dockerfile", text);
@@ -275,7 +276,7 @@ async fn errors_name_the_line() {
         .await
         .expect_err("built")
         .to_string();
-    assert!(message.contains("names one, two"), "{message}");
+    assert!(message.contains("named stages: one, two"), "{message}");
     options.target = Some("ONE".to_owned());
     options
         .arguments
@@ -287,7 +288,7 @@ async fn errors_name_the_line() {
         .expect("built");
     assert_eq!(
         executor.events().last().expect("a warning"),
-        "--build-arg NOSUCH: no ARG of Dockerfile has this name"
+        "--build-arg NOSUCH is unused: Dockerfile has no ARG with this name"
     );
 }
 
@@ -367,7 +368,10 @@ async fn built_images_can_be_pushed_exported_and_shared() {
     let inode = |image: &Image| find(image, "second").metadata().expect("there").ino();
     assert_eq!(inode(&shared), inode(&second));
     let seen = second_process.get(&next).expect("get").expect("there");
-    assert_eq!(seen.id, second.id, "another process sees it");
+    assert_eq!(
+        seen.id, second.id,
+        "another process should see the shared image"
+    );
     for name in [&name, &next] {
         other.remove(name).expect("removed");
     }

@@ -276,7 +276,7 @@ async fn digest_and_size_mismatches_are_rejected() {
         .expect("list")
         .flat_map(|own| std::fs::read_dir(own.expect("entry").path()).expect("list"))
         .count();
-    assert_eq!(left, 0, "unfinished work must be cleared");
+    assert_eq!(left, 0, "staging directories must be empty");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -278,7 +278,7 @@ async fn archives_are_imported() {
         .import_archive(&oci, None)
         .await
         .expect_err("imported");
-    assert!(error.to_string().contains("give it a name"), "{error}");
+    assert!(error.to_string().contains("specify a name"), "{error}");
     let imported = images
         .import_archive(&oci, Some("example.io/app:v3"))
         .await
@@ -367,7 +367,10 @@ async fn builtin_images_need_no_registry() {
         .collect(&Default::default(), &used)
         .await
         .expect("collect");
-    assert!(image.layers[0].exists(), "a container still has it");
+    assert!(
+        image.layers[0].exists(),
+        "a layer in use by a container must be kept"
+    );
     images
         .collect(&Default::default(), &Default::default())
         .await

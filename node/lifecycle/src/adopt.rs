@@ -10,7 +10,7 @@ use jiff::Timestamp;
 pub(crate) fn interrupted_volume_state() -> VolumeState {
     VolumeState::Failed(Failure {
         reason: "FailedMount".to_owned(),
-        message: "it was interrupted".to_owned(),
+        message: "volume setup was interrupted".to_owned(),
         at: Timestamp::MIN,
         failures: 1,
     })

@@ -228,7 +228,7 @@ mod tests {
     use super::*;
 
     fn read<T: serde::de::DeserializeOwned>(value: Value) -> T {
-        serde_json::from_value(value).expect("an object")
+        serde_json::from_value(value).expect("parse the object")
     }
 
     fn volume(modes: &[&str], fs_type: &str) -> CsiVolume {
@@ -236,7 +236,7 @@ mod tests {
             "accessModes": modes, "mountOptions": ["noatime"],
             "csi": {"driver": "d", "volumeHandle": "h", "fsType": fs_type,
                 "volumeAttributes": {"a": "1"}}}}));
-        CsiVolume::persistent(&volume, false).expect("a driver's")
+        CsiVolume::persistent(&volume, false).expect("a CSI volume")
     }
 
     fn pod() -> Pod {
@@ -250,7 +250,7 @@ mod tests {
     fn inline() -> CsiVolume {
         let pod = pod();
         let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_ref());
-        CsiVolume::inline(&pod, &volumes.expect("one")[0]).expect("a driver's")
+        CsiVolume::inline(&pod, &volumes.expect("one")[0]).expect("a CSI volume")
     }
 
     #[test]
@@ -260,7 +260,7 @@ mod tests {
         let digest = "e6184ce10e266134fdcfa401e8f1a95005bcd4f18d16b62b757323e2833fe9a9";
         assert_eq!(volume.handle, format!("csi-{digest}"));
         assert_eq!(volume.access_mode(false), "SINGLE_NODE_WRITER");
-        let secret = volume.publish_secret.expect("it names one");
+        let secret = volume.publish_secret.expect("a publish secret");
         assert_eq!(secret.namespace.as_deref(), Some("n"));
     }
 
@@ -271,7 +271,7 @@ mod tests {
         assert_eq!(claimed.check(None), Ok(()));
         let error = own
             .check(None)
-            .expect_err("nothing is known of it")
+            .expect_err("an inline volume requires a CSIDriver object")
             .to_string();
         let expected = "volume mode \"Ephemeral\" not supported by driver d (no CSIDriver object)";
         assert_eq!(error, expected);

@@ -4,7 +4,7 @@ const BLANKS: [char; 3] = [' ', '\t', '\r'];
 
 /// An entry of an environment file is malformed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("invalid environment variable format at line {line}: write NAME='value'")]
+#[error("invalid environment variable format at line {line}: expected NAME='value'")]
 pub struct InvalidEntry {
     line: usize,
 }

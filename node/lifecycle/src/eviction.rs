@@ -70,11 +70,15 @@ impl Default for Thresholds {
 /// The reason that an eviction threshold cannot be parsed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ThresholdError {
-    #[error("{0:?} is not SIGNAL<AMOUNT, such as memory.available<100Mi")]
+    #[error(
+        "invalid eviction threshold {0:?}: expected SIGNAL<AMOUNT, such as memory.available<100Mi"
+    )]
     Syntax(String),
-    #[error("{0:?} is none of {names}", names = Signal::NAMES.map(|(name, _)| name).join(", "))]
+    #[error("unknown eviction signal {0:?}: expected one of {names}", names = Signal::NAMES.map(|(name, _)| name).join(", "))]
     UnknownSignal(String),
-    #[error("{0:?} is neither an amount nor a percentage up to 100%")]
+    #[error(
+        "invalid eviction threshold amount {0:?}: expected a quantity or a percentage up to 100%"
+    )]
     InvalidAmount(String),
 }
 
@@ -349,7 +353,7 @@ mod tests {
     use super::*;
 
     fn pod(spec: Value) -> Pod {
-        Pod::read(json!({"metadata": {"name": "p"}, "spec": spec})).expect("a pod")
+        Pod::read(json!({"metadata": {"name": "p"}, "spec": spec})).expect("parse the pod")
     }
 
     fn requesting(memory: &str, priority: i32) -> Pod {
@@ -429,7 +433,7 @@ mod tests {
             Some(0)
         );
         assert_eq!(evicted_index(&[(&system, &much)]), None);
-        let (_, outcome) = select_victim(&shortage, &[(&greedy, &much)]).expect("somebody");
+        let (_, outcome) = select_victim(&shortage, &[(&greedy, &much)]).expect("a pod to evict");
         assert_eq!(
             outcome.message,
             "The node was low on resource: memory. Threshold quantity: 100Mi, available: 50Mi. \

@@ -28,11 +28,11 @@ pub struct Manifest {
 /// The reason that a file is not a valid static pod manifest.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ManifestError {
-    #[error("it is empty")]
+    #[error("the file is empty")]
     Empty,
-    #[error("it holds {0} objects, not one")]
+    #[error("the file contains {0} objects, but exactly one is required")]
     MultipleObjects(usize),
-    #[error("it holds no Pod of v1, but kind {kind:?} of {api_version:?}")]
+    #[error("expected a v1 Pod, but found kind {kind:?} with apiVersion {api_version:?}")]
     NotAPod { api_version: String, kind: String },
     #[error("metadata.name is required")]
     MissingName,

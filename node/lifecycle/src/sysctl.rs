@@ -55,8 +55,8 @@ fn normalized(name: &str) -> String {
 /// A sysctl is not namespaced, so it cannot be allowed for pods.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{0:?} is a setting of the whole machine, not of a pod's namespaces (kernel.shm*, kernel.msg*, \
-     kernel.sem, fs.mqueue.*, net.*)"
+    "sysctl {0:?} is not namespaced; only kernel.shm*, kernel.msg*, kernel.sem, fs.mqueue.* and net.* can be \
+     allowed"
 )]
 pub struct NotNamespaced(String);
 

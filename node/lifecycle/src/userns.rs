@@ -19,13 +19,15 @@ pub struct IdRanges {
 pub enum RangeError {
     #[error("{file}: {reason}")]
     InvalidFile { file: &'static str, reason: String },
-    #[error("{OWNER} has other groups than users")]
+    #[error("{OWNER} has different ranges in /etc/subuid and /etc/subgid")]
     Mismatch,
-    #[error("{OWNER} has only users or only groups")]
+    #[error("{OWNER} has a range in only one of /etc/subuid and /etc/subgid")]
     Incomplete,
-    #[error("the users of {OWNER} begin at {first}, which is no multiple of {PER_POD}")]
+    #[error(
+        "the subordinate ID range of {OWNER} starts at {first}, which is not a positive multiple of {PER_POD}"
+    )]
     Unaligned { first: u32 },
-    #[error("{OWNER} has {length} users; {max_pods} pods need {needed}")]
+    #[error("{OWNER} has {length} subordinate IDs, but {max_pods} pods need {needed}")]
     TooSmall {
         length: u32,
         max_pods: u32,
@@ -96,7 +98,7 @@ fn range_of(text: &str, name: &str) -> Result<Option<(u32, u32)>, String> {
     let numbers = numbers.and_then(|(first, length)| Some((read(first)?, read(length)?)));
     match numbers {
         Some((first, length)) if first.checked_add(length).is_some() => Ok(Some((first, length))),
-        _ => Err(format!("the range of {name} cannot be read: {range:?}")),
+        _ => Err(format!("invalid range for {name}: {range:?}")),
     }
 }
 
@@ -127,14 +129,14 @@ mod tests {
         assert_eq!(ranges.count, 4);
         let error_for =
             |users: &str, groups: &str| IdRanges::read(users, groups, 4).unwrap_err().to_string();
-        assert!(error_for(line, "").contains("only users"));
-        assert!(error_for(line, "kubelet:65536:262144").contains("other groups"));
+        assert!(error_for(line, "").contains("only one of"));
+        assert!(error_for(line, "kubelet:65536:262144").contains("different ranges"));
         for (both, expected) in [
             ("kubelet:100000:262144", "multiple"),
             ("kubelet:0:262144", "multiple"),
             ("kubelet:65536:65536", "4 pods need 262144"),
-            ("kubelet:x:1", "cannot be read"),
-            ("kubelet:4294901760:65537", "cannot be read"),
+            ("kubelet:x:1", "invalid range"),
+            ("kubelet:4294901760:65537", "invalid range"),
             ("kubelet:1:1\nkubelet:2:1", "more than one"),
         ] {
             let error_for = error_for(both, both);

@@ -32,7 +32,7 @@ pub struct AddressPool<A = Ipv4Addr> {
 pub enum PoolError {
     #[error("all {capacity} pod addresses of {range} are in use")]
     Exhausted { range: String, capacity: u32 },
-    #[error("pod range {range} is too small: it needs at least four addresses")]
+    #[error("pod CIDR {range} is too small: it needs at least four addresses")]
     TooSmall { range: String },
 }
 

@@ -168,7 +168,7 @@ impl ArpSocket {
             }
         };
         open().map_err(NetworkError::netlink(format!(
-            "listen to ARP on interface {link}"
+            "open an ARP socket on interface {link}"
         )))
     }
 

@@ -13,7 +13,7 @@ pub struct Cidr<A = Ipv4Addr> {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{text:?} is not an {family} range: write it as address/prefix, for example {example}")]
+#[error("{text:?} is not an {family} CIDR: expected address/prefix, for example {example}")]
 pub struct CidrError {
     pub text: String,
     pub family: &'static str,
@@ -149,9 +149,9 @@ mod tests {
         ] {
             let error = text.parse::<Cidr>().unwrap_err();
             assert_eq!(error.text, text);
-            assert!(error.to_string().contains("an IPv4 range"), "{error}");
+            assert!(error.to_string().contains("an IPv4 CIDR"), "{error}");
         }
         let error = "10.42.0.0/24".parse::<Cidr<Ipv6Addr>>().unwrap_err();
-        assert!(error.to_string().contains("an IPv6 range"), "{error}");
+        assert!(error.to_string().contains("an IPv6 CIDR"), "{error}");
     }
 }

@@ -41,7 +41,7 @@ pub fn delete_stale_udp<A: Address>(
     stale: impl Fn(&UdpFlow<A>) -> bool,
 ) -> Result<usize, NetworkError> {
     let mut netfilter =
-        Netfilter::open().map_err(NetworkError::netlink("open a connection tracking socket"))?;
+        Netfilter::open().map_err(NetworkError::netlink("open a conntrack netlink socket"))?;
     let mut found: Vec<Vec<u8>> = Vec::new();
     let mut request = Messages::default();
     request.message(
@@ -59,7 +59,7 @@ pub fn delete_stale_udp<A: Address>(
                 found.push(original.to_vec());
             }
         })
-        .map_err(NetworkError::netlink("list the tracked connections"))?;
+        .map_err(NetworkError::netlink("list conntrack entries"))?;
     let mut deleted = 0;
     for original in &found {
         let mut request = Messages::default();
@@ -76,7 +76,7 @@ pub fn delete_stale_udp<A: Address>(
             Ok(()) => deleted += 1,
             // It timed out in between.
             Err(error) if error.raw_os_error() == Some(libc::ENOENT) => {}
-            Err(error) => return Err(NetworkError::netlink("forget a tracked connection")(error)),
+            Err(error) => return Err(NetworkError::netlink("delete a conntrack entry")(error)),
         }
     }
     Ok(deleted)

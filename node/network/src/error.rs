@@ -32,7 +32,7 @@ pub enum NetworkError {
     NoLink { name: String },
 
     /// A name that the kernel would refuse.
-    #[error("{name:?} cannot name a network interface: {why}")]
+    #[error("invalid network interface name {name:?}: {why}")]
     BadLinkName { name: String, why: &'static str },
 
     /// `nft` could not be run.
@@ -40,7 +40,7 @@ pub enum NetworkError {
     NftMissing { source: io::Error },
 
     /// `nft` refused the rules.
-    #[error("nft refused {what}: {stderr}")]
+    #[error("nft rejected {what}: {stderr}")]
     Nft { what: &'static str, stderr: String },
 
     /// An address range too small or otherwise unfit for its use.

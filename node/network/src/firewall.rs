@@ -62,7 +62,7 @@ fn insert_accept_rules<A: Address>(
                 format!("insert rule {chain_path} {what} counter accept comment \"{comment}\"\n")
             };
             let rules: String = what.into_iter().map(rule).collect();
-            nft::apply("rules for pods in the host's firewall", &rules)?;
+            nft::apply("the host firewall rules for pods", &rules)?;
             changed.push(chain_path);
         }
     }
@@ -87,7 +87,7 @@ pub fn withdraw_as(comment: &str) -> Result<(), NetworkError> {
                 .map(|(_, handle)| format!("delete rule {family} {table} {name} handle {handle}\n"))
                 .collect();
             if !rules.is_empty() {
-                nft::apply("the removal of rules from the host's firewall", &rules)?;
+                nft::apply("the removal of host firewall rules", &rules)?;
             }
         }
     }

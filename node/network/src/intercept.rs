@@ -149,7 +149,7 @@ impl Interception {
                 pod.add_address(loopback, source, AddressScope::Host)?;
                 script += &self.script::<Ipv6Addr>(|ranges| &ranges.ipv6);
             }
-            nft::apply("a pod's interception", &script)
+            nft::apply("the pod's traffic interception rules", &script)
         })?
     }
 
@@ -163,7 +163,10 @@ impl Interception {
             if has_ipv6(&mut Netlink::open()?)? {
                 script += &Ipv6Addr::translate_rules(script.clone());
             }
-            nft::apply("the end of a pod's interception", &script)
+            nft::apply(
+                "the removal of the pod's traffic interception rules",
+                &script,
+            )
         })?
     }
 

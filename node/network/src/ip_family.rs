@@ -177,7 +177,7 @@ mod tests {
 
     fn assert_round_trip<A: Address>(text: &str) {
         let Ok(address) = text.parse::<A>() else {
-            panic!("{text} is an address");
+            panic!("{text} should be a valid address");
         };
         assert_eq!(A::from_number(address.number()), address);
         let mut bytes = Vec::new();

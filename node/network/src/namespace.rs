@@ -50,14 +50,14 @@ pub fn bind(namespace: &Path, path: &Path) -> Result<(), NetworkError> {
 
 fn create_mount_point(path: &Path) -> Result<(), NetworkError> {
     if let Some(parent) = path.parent() {
-        fs::create_dir_all(parent).map_err(failed(path, "create the directory of"))?;
+        fs::create_dir_all(parent).map_err(failed(path, "create the parent directory"))?;
     }
     // A plain file may be left from a crash between the two steps.
     OpenOptions::new()
         .create(true)
         .append(true)
         .open(path)
-        .map_err(failed(path, "create the file of"))?;
+        .map_err(failed(path, "create the mount point"))?;
     Ok(())
 }
 
@@ -104,7 +104,7 @@ pub fn delete(path: &Path) -> Result<(), NetworkError> {
     }
     match fs::remove_file(path) {
         Err(source) if source.kind() != io::ErrorKind::NotFound => {
-            Err(failed(path, "remove the file of")(source))
+            Err(failed(path, "remove the mount point")(source))
         }
         _ => Ok(()),
     }
@@ -115,7 +115,7 @@ pub fn open(path: &Path) -> Result<File, NetworkError> {
     if !exists(path) {
         return Err(failed(path, "open")(io::Error::new(
             io::ErrorKind::NotFound,
-            "no network namespace there",
+            "no network namespace is mounted at this path",
         )));
     }
     File::open(path).map_err(failed(path, "open"))
@@ -140,7 +140,7 @@ pub fn run_in<T: Send>(path: &Path, work: impl FnOnce() -> T + Send) -> Result<T
 /// Starts a process inside the namespace.
 pub fn spawn_in_netns(command: &mut Command, path: &Path) -> Result<Child, NetworkError> {
     enter_before_exec(command, path)?;
-    command.spawn().map_err(failed(path, "start a process in"))
+    command.spawn().map_err(failed(path, "start a process"))
 }
 
 /// Makes `command` enter the namespace between fork and exec. The namespace

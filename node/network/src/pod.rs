@@ -165,7 +165,7 @@ impl PodNetwork {
             Ok(()) => Ok(path),
             Err(error) => {
                 if let Err(cleanup_error) = self.teardown(pod_uid) {
-                    tracing::warn!(pod_uid, error = %cleanup_error, "a half-made pod network could not be removed");
+                    tracing::warn!(pod_uid, error = %cleanup_error, "failed to remove a partially created pod network");
                 }
                 Err(error)
             }
@@ -284,7 +284,7 @@ impl PodNetwork {
         if !valid {
             return Err(NetworkError::Namespace {
                 path: self.config.directory.join(pod_uid),
-                operation: "use the pod's uid as a file name",
+                operation: "use the pod UID as a file name",
                 source: io::Error::from(io::ErrorKind::InvalidInput),
             });
         }
@@ -345,7 +345,7 @@ fn add_default_route<A: Address>(
     gateway: A,
 ) -> Result<(), NetworkError> {
     pod.add_neighbour(link, gateway, NODE_MAC, false)?;
-    let everywhere = Cidr::new(A::from_number(0), 0).expect("0 is a prefix length");
+    let everywhere = Cidr::new(A::from_number(0), 0).expect("0 is a valid prefix length");
     let route = Route {
         destination: everywhere,
         gateway: Some(gateway),

@@ -250,16 +250,16 @@ impl NodeRoutes {
         let destination = peer.pod_cidr.subnet();
         let invalid = |why| NetworkError::Range {
             range: destination.to_string(),
-            usage: "a peer's pod range",
+            usage: "a peer's pod CIDR",
             why,
         };
         if destination.contains(local.pod_cidr.network())
             || local.pod_cidr.contains(destination.network())
         {
-            return Err(invalid("it overlaps this node's own"));
+            return Err(invalid("it overlaps this node's pod CIDR"));
         }
         if destination.prefix() > A::BITS - 2 {
-            return Err(invalid("it is smaller than four addresses"));
+            return Err(invalid("it has fewer than four addresses"));
         }
         if let Some(neighbour) = peer.neighbour
             && let Some(uplink) = netlink.route_to(neighbour)?
@@ -284,7 +284,7 @@ impl NodeRoutes {
             _ => None,
         };
         let Some(uplink) = uplink else {
-            return Err(invalid("the node's InternalIP cannot be reached"));
+            return Err(invalid("the peer's InternalIP is unreachable"));
         };
         let uplink_mtu = netlink.link_by_index(uplink)?.map_or(1500, |link| link.mtu);
         let link = self.vxlan(netlink, uplink_mtu)?;

@@ -101,7 +101,7 @@ pub fn add_address<A: Address>(
         return Ok(());
     }
     let route = Route {
-        destination: Cidr::new(A::from_number(0), 0).expect("0 is a prefix length"),
+        destination: Cidr::new(A::from_number(0), 0).expect("0 is a valid prefix length"),
         gateway,
         link: link.index,
     };
@@ -159,7 +159,7 @@ pub fn share_uplink<A: Address>(table: &str, subnet: Cidr<A>) -> Result<bool, Ne
     };
     let not_bridge = own.map_or_else(String::new, |link| format!("oifname != \"{}\" ", link.name));
     nft::apply(
-        "the rules that share the uplink",
+        "the uplink masquerade rules",
         &A::translate_rules(format!(
             "table ip {table}\ndelete table ip {table}\ntable ip {table} {{\n\
              \tchain postrouting {{\n\t\ttype nat hook postrouting priority srcnat; policy accept;\n\
@@ -175,7 +175,7 @@ pub fn stop_sharing_uplink<A: Address>(
     forwarding_was_on: bool,
 ) -> Result<(), NetworkError> {
     nft::apply(
-        "the removal of the uplink's rules",
+        "the removal of the uplink masquerade rules",
         &A::translate_rules(format!("table ip {table}\ndelete table ip {table}\n")),
     )?;
     if !forwarding_was_on {

@@ -11,7 +11,7 @@ use std::thread;
 use hickory_proto::op::{Edns, Message, Query, ResponseCode};
 use hickory_proto::rr::rdata::A;
 use hickory_proto::rr::{Name, RData, Record, RecordType};
-use lab::{Lab, PATIENCE, ip, is_root};
+use lab::{IO_TIMEOUT, Lab, ip, is_root};
 use trireme_network::dns::{
     EndpointRecord, SERVER_ADDRESS, Server, ServerConfig, ServiceAddress, ServiceRecord, Snapshot,
     claim_address, release_address,
@@ -124,11 +124,11 @@ fn pods_resolve_through_node_dns() {
         })
         .unwrap();
     });
-    is_ready.recv_timeout(PATIENCE).unwrap();
+    is_ready.recv_timeout(IO_TIMEOUT).unwrap();
     let socket = run_in(&pod, || UdpSocket::bind("0.0.0.0:0"))
         .unwrap()
         .unwrap();
-    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    socket.set_read_timeout(Some(IO_TIMEOUT)).unwrap();
     let exchange_at = |port: u16, query: &Message| {
         let mut buffer = [0; 65_535];
         // A datagram may be lost, or answered late on a busy machine: asked again, as every resolver does.
@@ -143,7 +143,7 @@ fn pods_resolve_through_node_dns() {
                 }
             }
         }
-        panic!("no answer to {query:?} in {ATTEMPTS} attempts");
+        panic!("no response to {query:?} after {ATTEMPTS} attempts");
     };
     let exchange = |query: &Message| exchange_at(53, query);
     let (response, _) = exchange(&new_query("web.shop.svc.cluster.local.", RecordType::A));
@@ -169,7 +169,7 @@ fn pods_resolve_through_node_dns() {
     let mut stream = run_in(&pod, || TcpStream::connect((SERVER_ADDRESS, 53)))
         .unwrap()
         .unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(IO_TIMEOUT)).unwrap();
     for _ in 0..2 {
         let bytes = many.to_vec().unwrap();
         stream

@@ -10,7 +10,7 @@ use std::process::Command;
 use std::thread;
 use std::time::Duration;
 
-use lab::{Lab, Node, PATIENCE, call, cidr, ip, is_root, refused};
+use lab::{IO_TIMEOUT, Lab, Node, call, cidr, ip, is_root, refused};
 use trireme_network::policy::{AllowRule, Block, Direction, Peers, Policy, PolicyChain};
 use trireme_network::{
     Addresses, Affinity, Cidr, Endpoint, NodeRoutes, PeerRoute, PodNetwork, Policies, PolicyRules,
@@ -47,7 +47,7 @@ fn serve(namespace: &Path, port: u16, name: &'static str) {
 fn open_udp(namespace: &Path, port: u16) -> UdpSocket {
     let socket = run_in(namespace, || UdpSocket::bind((Ipv6Addr::UNSPECIFIED, port)));
     let socket = socket.unwrap().unwrap();
-    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    socket.set_read_timeout(Some(IO_TIMEOUT)).unwrap();
     socket
 }
 
@@ -222,7 +222,7 @@ fn cross_node_ipv6_works_with_or_without_node_ipv6() {
         bytes.len()
     });
     let address: SocketAddr = "[fd42:0:0:1::2]:9000".parse().unwrap();
-    let stream = run_in(&a, || TcpStream::connect_timeout(&address, PATIENCE));
+    let stream = run_in(&a, || TcpStream::connect_timeout(&address, IO_TIMEOUT));
     stream.unwrap().unwrap().write_all(&[7; 200_000]).unwrap();
     assert_eq!(sink.join().unwrap(), 200_000);
     // Nodes that have addresses of it lead there themselves.

@@ -8,7 +8,7 @@ use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::path::Path;
 use std::thread;
 
-use lab::{Lab, Node, PATIENCE, call, cidr, ip, is_root, serve_tcp};
+use lab::{IO_TIMEOUT, Lab, Node, call, cidr, ip, is_root, serve_tcp};
 use nix::sys::socket::{getsockopt, setsockopt, sockopt};
 use trireme_network::{
     Interception, PROBE_MARK, ServiceRule, ServiceRules, ServiceRulesConfig, namespace, run_in,
@@ -65,7 +65,7 @@ fn call_from(address: &str, port: u16, source: Option<&str>, mark: Option<u32>) 
     let target = nix::sys::socket::SockaddrIn::from(SocketAddrV4::new(ip(address), port));
     nix::sys::socket::connect(socket.as_raw_fd(), &target).unwrap();
     let mut stream = TcpStream::from(socket);
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(IO_TIMEOUT)).unwrap();
     let mut text = String::new();
     stream.read_to_string(&mut text).unwrap();
     text

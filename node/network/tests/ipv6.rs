@@ -7,7 +7,7 @@ use std::net::{Ipv6Addr, SocketAddr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::thread;
 
-use lab::{Lab, Node, PATIENCE, call, cidr, ip, is_root};
+use lab::{IO_TIMEOUT, Lab, Node, call, cidr, ip, is_root};
 use trireme_network::{
     Addresses, Affinity, Cidr, Endpoint, NodeRoutes, PeerRoute, PodNetwork, Protocol, ServiceRule,
     ServiceRules, ServiceRulesConfig, run_in,
@@ -93,11 +93,11 @@ fn ipv6_only_pods_connect_through_vxlan() {
         .unwrap();
     let sink = thread::spawn(move || {
         let (mut stream, _) = large.accept().unwrap();
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(IO_TIMEOUT)).unwrap();
         stream.read_to_end(&mut Vec::new()).unwrap()
     });
     let address: SocketAddr = "[fd42:0:0:1::2]:9000".parse().unwrap();
-    let stream = run_in(&a, || TcpStream::connect_timeout(&address, PATIENCE));
+    let stream = run_in(&a, || TcpStream::connect_timeout(&address, IO_TIMEOUT));
     stream.unwrap().unwrap().write_all(&[7; 200_000]).unwrap();
     assert_eq!(sink.join().unwrap(), 200_000);
 

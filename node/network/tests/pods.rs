@@ -62,7 +62,7 @@ fn pod_network_setup_list_and_teardown() {
     let error = node
         .run(|| node.pods.setup("../x", ip("10.42.0.4")))
         .unwrap_err();
-    assert!(error.to_string().contains("uid"), "{error}");
+    assert!(error.to_string().contains("UID"), "{error}");
 }
 
 #[test]

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use lab::{Lab, Node, PATIENCE, call, cidr, ip, is_root, serve_tcp, serve_udp};
+use lab::{IO_TIMEOUT, Lab, Node, call, cidr, ip, is_root, serve_tcp, serve_udp};
 use nix::sched::{CpuSet, sched_setaffinity};
 use nix::unistd::Pid;
 use trireme_network::policy::{AllowRule, Block, Direction, Peers, Policy, PolicyChain, Ports};
@@ -94,7 +94,7 @@ impl Rng {
 fn open(at: &Path, port: u16) -> UdpSocket {
     let socket = run_in(at, || UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port)));
     let socket = socket.unwrap().unwrap();
-    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    socket.set_read_timeout(Some(IO_TIMEOUT)).unwrap();
     socket
 }
 

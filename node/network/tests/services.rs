@@ -7,7 +7,7 @@ use std::net::{Ipv4Addr, TcpStream, UdpSocket};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use lab::{Lab, Node, PATIENCE, call, cidr, ip, is_root, refused, serve_tcp, serve_udp};
+use lab::{IO_TIMEOUT, Lab, Node, call, cidr, ip, is_root, refused, serve_tcp, serve_udp};
 use trireme_network::{
     Affinity, Endpoint, NodeRoutes, PeerRoute, Protocol, ServiceRule, ServiceRules,
     ServiceRulesConfig, run_in, topology,
@@ -360,7 +360,7 @@ fn session_affinity_survives_scaling() {
         }
         inside() != third
     });
-    assert!(changed, "always {third}");
+    assert!(changed, "the client always got endpoint {third}");
 }
 
 #[test]
@@ -572,7 +572,7 @@ fn udp_flows_follow_endpoint_changes() {
     two.first.run(|| kernel.sync(&[echo.clone()])).unwrap();
     // One socket, one port: the flow is tracked and would go on for ever.
     let query = |socket: &UdpSocket, to: &str, port: u16| {
-        socket.set_read_timeout(Some(PATIENCE)).unwrap();
+        socket.set_read_timeout(Some(IO_TIMEOUT)).unwrap();
         socket.send_to(b"?", (ip(to), port)).unwrap();
         let mut buffer = [0; 100];
         let (length, _) = socket.recv_from(&mut buffer).unwrap();
@@ -644,7 +644,8 @@ fn one_endpoint_among_thousands_is_cheap_to_change() {
         let report = kernel.sync(&all).unwrap();
         let thousand = started.elapsed();
         assert_eq!((report.added, report.removed, report.rebuilt), (1000, 1000, false));
-        eprintln!("1,000 services of 5 endpoints: all {whole:?}, one endpoint {one:?}, a thousand {thousand:?}");
+        eprintln!("1,000 Services with 5 endpoints each: full sync {whole:?}, one endpoint changed {one:?}, 1,000 \
+             endpoints changed {thousand:?}");
         ServiceRules::clear().unwrap();
     });
 }

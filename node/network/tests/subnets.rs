@@ -9,7 +9,7 @@ use std::process::Command;
 use std::thread;
 use std::time::Duration;
 
-use lab::{Lab, Node, PATIENCE, call, cidr, ip, is_root};
+use lab::{IO_TIMEOUT, Lab, Node, call, cidr, ip, is_root};
 use trireme_network::policy::{AllowRule, Block, Direction, Peers, Policy, PolicyChain};
 use trireme_network::{
     Address, Addresses, Affinity, Cidr, Endpoint, NodeRoutes, PeerRoute, PodNetwork, Policies,
@@ -279,7 +279,7 @@ fn replies_to_any_source_address_of_a_node_use_the_tunnel() {
     let bind = |namespace: &Path, address: SocketAddr| {
         let socket = run_in(namespace, || UdpSocket::bind(address));
         let socket = socket.unwrap().unwrap();
-        socket.set_read_timeout(Some(PATIENCE)).unwrap();
+        socket.set_read_timeout(Some(IO_TIMEOUT)).unwrap();
         socket
     };
     let server = bind(&subnets.pods[1], "[::]:53".parse().unwrap());

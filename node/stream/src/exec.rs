@@ -91,7 +91,7 @@ pub fn serve_exec<B, E: ExecBackend>(
                     Ok(io) => {
                         websocket::serve_exec(TokioIo::new(io), protocol, options, backend).await
                     }
-                    Err(error) => tracing::debug!(%error, "an exec connection was not upgraded"),
+                    Err(error) => tracing::debug!(%error, "failed to upgrade an exec connection"),
                 }
             });
             response
@@ -106,7 +106,7 @@ pub fn serve_exec<B, E: ExecBackend>(
             sessions.spawn(async move {
                 match upgraded.await {
                     Ok(io) => serve_spdy(TokioIo::new(io), protocol, options, backend).await,
-                    Err(error) => tracing::debug!(%error, "an exec connection was not upgraded"),
+                    Err(error) => tracing::debug!(%error, "failed to upgrade an exec connection"),
                 }
             });
             accept_spdy(protocol)
@@ -149,7 +149,7 @@ where
                 }
             }
             Ok(None) => {}
-            Err(_) => tracing::debug!("an exec client did not open its streams in time"),
+            Err(_) => tracing::debug!("timed out waiting for the exec client to open its streams"),
         }
         connection.close().await;
     };
@@ -250,7 +250,7 @@ pub(crate) async fn run<E: ExecBackend>(
         };
         tokio::select! {
             code = ended => code,
-            () = input => Err(BackendError("the input ended the session".to_owned())),
+            () = input => Err(BackendError("the input stream unexpectedly ended the session".to_owned())),
         }
     };
     tokio::pin!(outcome);

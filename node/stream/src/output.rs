@@ -51,7 +51,7 @@ pub fn serve_output<B>(
     sessions.spawn(async move {
         match upgraded.await {
             Ok(io) => send(TokioIo::new(io), protocol == BASE64, chunks).await,
-            Err(error) => tracing::debug!(%error, "a log's connection was not upgraded"),
+            Err(error) => tracing::debug!(%error, "failed to upgrade a log connection"),
         }
     });
     response

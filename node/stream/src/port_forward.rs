@@ -97,7 +97,7 @@ pub fn serve_port_forward<B, P: PortForwardBackend>(
         let io = match upgraded.await {
             Ok(io) => TokioIo::new(io),
             Err(error) => {
-                tracing::debug!(%error, "a port-forward connection was not upgraded");
+                tracing::debug!(%error, "failed to upgrade a port-forward connection");
                 return;
             }
         };
@@ -120,7 +120,9 @@ fn ports(query: &str) -> Result<Vec<u16>, String> {
     for (_, list) in pairs.filter(|(name, _)| name == "port" || name == "ports") {
         for text in list.split(',') {
             let port = text.parse::<u16>().ok().filter(|port| *port > 0);
-            ports.push(port.ok_or_else(|| format!("{text:?} is no port: from 1 to 65535"))?);
+            ports.push(
+                port.ok_or_else(|| format!("invalid port {text:?}: must be between 1 and 65535"))?,
+            );
         }
     }
     match ports.len() {
@@ -216,7 +218,7 @@ where
                     forwards.spawn(async move { forward(pair, &*backend, &options, &open).await });
                 }
                 Added::Rejected(reason) => {
-                    tracing::debug!(reason, "a port-forward stream was refused");
+                    tracing::debug!(reason, "rejected a port-forward stream");
                     sender.reset().await;
                 }
             }
@@ -250,14 +252,14 @@ impl Unpaired {
     fn add(&mut self, stream: spdy::Stream) -> Added {
         let kind = stream.header("streamType").unwrap_or_default().to_owned();
         if kind != "data" && kind != "error" {
-            return Added::Rejected("the header streamType is neither data nor error");
+            return Added::Rejected("the streamType header must be data or error");
         }
         let Some(port) = stream
             .header("port")
             .and_then(|port| port.parse::<u16>().ok())
             .filter(|port| *port > 0)
         else {
-            return Added::Rejected("the header port is missing or no port");
+            return Added::Rejected("the port header is missing or invalid");
         };
         // Old clients send no identifier: their data stream follows its error
         // stream, two numbers later.
@@ -267,7 +269,7 @@ impl Unpaired {
             None => stream.id().saturating_sub(2).to_string(),
         };
         if !self.waiting.contains_key(&request) && self.waiting.len() >= MAX_UNPAIRED {
-            return Added::Rejected("too many streams wait for their pair");
+            return Added::Rejected("too many unpaired streams");
         }
         let (_, _, data, error) = self
             .waiting
@@ -275,7 +277,7 @@ impl Unpaired {
             .or_insert_with(|| (port, Instant::now(), None, None));
         let slot = if kind == "data" { data } else { error };
         if slot.is_some() {
-            return Added::Rejected("the request has a stream of that type already");
+            return Added::Rejected("the request already has a stream of this type");
         }
         *slot = Some(stream);
         match self.waiting.remove(&request) {
@@ -401,7 +403,7 @@ async fn forward<P: PortForwardBackend>(
                     matches!(data, Outgoing::Channel { .. }).then(|| error.to_string())
                 }
                 Err(error) => {
-                    tracing::debug!(port, %error, "a forwarded connection ended");
+                    tracing::debug!(port, %error, "port-forward connection failed");
                     None
                 }
             }

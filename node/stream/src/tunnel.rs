@@ -37,12 +37,12 @@ where
                 tokio::io::copy_bidirectional(&mut TokioIo::new(client), &mut stream).await
             }
             Err(error) => {
-                tracing::debug!(%error, "a tunnel was not upgraded");
+                tracing::debug!(%error, "failed to upgrade a tunnel connection");
                 return;
             }
         };
         if let Err(error) = result {
-            tracing::debug!(%error, "a tunnel was cut");
+            tracing::debug!(%error, "tunnel connection failed");
         }
     });
     let mut response = Response::new(Body::default());

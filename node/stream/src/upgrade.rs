@@ -168,6 +168,7 @@ pub(crate) fn too_many() -> Response<Body> {
     error_response(
         StatusCode::TOO_MANY_REQUESTS,
         "TooManyRequests",
-        "this node has as many exec, attach, port-forward and proxy sessions as it allows: end one, or try again later",
+        "this node has reached its limit of exec, attach, port-forward and proxy sessions; close one, or try again \
+         later",
     )
 }

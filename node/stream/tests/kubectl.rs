@@ -256,7 +256,7 @@ impl Api {
         while !self.sessions.is_empty() {
             assert!(
                 Instant::now() < deadline,
-                "{} sessions go on",
+                "{} sessions are still running",
                 self.sessions.len()
             );
             std::thread::yield_now();
@@ -438,7 +438,7 @@ fn client_disconnect_kills_process() {
         {
             assert!(
                 Instant::now() < deadline,
-                "{client:?}: process {pid} goes on"
+                "{client:?}: process {pid} is still running"
             );
             std::thread::yield_now();
         }

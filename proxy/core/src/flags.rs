@@ -54,35 +54,35 @@ macro_rules! flags {
 
 flags! {
     0 FAILED_LOCAL_HEALTH_CHECK "LH" "FailedLocalHealthCheck" "The local service failed its health check.";
-    1 NO_HEALTHY_UPSTREAM "UH" "NoHealthyUpstream" "The cluster has no host to choose.";
-    2 UPSTREAM_REQUEST_TIMEOUT "UT" "UpstreamRequestTimeout" "The upstream took too long.";
-    3 LOCAL_RESET "LR" "LocalReset" "The connection was reset here.";
+    1 NO_HEALTHY_UPSTREAM "UH" "NoHealthyUpstream" "The cluster has no healthy host.";
+    2 UPSTREAM_REQUEST_TIMEOUT "UT" "UpstreamRequestTimeout" "The upstream request timed out.";
+    3 LOCAL_RESET "LR" "LocalReset" "The proxy reset the connection.";
     4 UPSTREAM_REMOTE_RESET "UR" "UpstreamRemoteReset" "The upstream reset the stream.";
     5 UPSTREAM_CONNECTION_FAILURE "UF" "UpstreamConnectionFailure" "Connecting to the upstream failed.";
     6 UPSTREAM_CONNECTION_TERMINATION "UC" "UpstreamConnectionTermination" "The upstream closed the connection.";
-    7 UPSTREAM_OVERFLOW "UO" "UpstreamOverflow" "A circuit breaker refused.";
+    7 UPSTREAM_OVERFLOW "UO" "UpstreamOverflow" "A circuit breaker rejected the request.";
     8 NO_ROUTE_FOUND "NR" "NoRouteFound" "No route (or filter chain) matches.";
-    9 DELAY_INJECTED "DI" "DelayInjected" "A fault delayed the request.";
-    10 FAULT_INJECTED "FI" "FaultInjected" "A fault answered the request.";
-    11 RATE_LIMITED "RL" "RateLimited" "A rate limit refused.";
-    12 UNAUTHORIZED_EXTERNAL "UAEX" "UnauthorizedExternalService" "An authorization service refused.";
+    9 DELAY_INJECTED "DI" "DelayInjected" "Fault injection delayed the request.";
+    10 FAULT_INJECTED "FI" "FaultInjected" "Fault injection aborted the request.";
+    11 RATE_LIMITED "RL" "RateLimited" "A rate limit rejected the request.";
+    12 UNAUTHORIZED_EXTERNAL "UAEX" "UnauthorizedExternalService" "The external authorization service denied the request.";
     13 RATE_LIMIT_SERVICE_ERROR "RLSE" "RateLimitServiceError" "The rate limit service failed.";
-    14 DOWNSTREAM_CONNECTION_TERMINATION "DC" "DownstreamConnectionTermination" "The client went away.";
-    15 UPSTREAM_RETRY_LIMIT_EXCEEDED "URX" "UpstreamRetryLimitExceeded" "Every retry failed (or every connection attempt).";
-    16 STREAM_IDLE_TIMEOUT "SI" "StreamIdleTimeout" "The stream was silent for too long.";
+    14 DOWNSTREAM_CONNECTION_TERMINATION "DC" "DownstreamConnectionTermination" "The client closed the connection.";
+    15 UPSTREAM_RETRY_LIMIT_EXCEEDED "URX" "UpstreamRetryLimitExceeded" "The limit on retries or connection attempts was reached.";
+    16 STREAM_IDLE_TIMEOUT "SI" "StreamIdleTimeout" "The stream idle timeout expired.";
     17 INVALID_ENVOY_REQUEST_HEADERS "IH" "InvalidEnvoyRequestHeaders" "A strictly checked header was invalid.";
-    18 DOWNSTREAM_PROTOCOL_ERROR "DPE" "DownstreamProtocolError" "The client's request broke the protocol.";
-    19 UPSTREAM_MAX_STREAM_DURATION "UMSDR" "UpstreamMaxStreamDurationReached" "The upstream's stream lasted too long.";
-    20 RESPONSE_FROM_CACHE "RFCF" "ResponseFromCacheFilter" "A cache answered.";
+    18 DOWNSTREAM_PROTOCOL_ERROR "DPE" "DownstreamProtocolError" "The downstream request had a protocol error.";
+    19 UPSTREAM_MAX_STREAM_DURATION "UMSDR" "UpstreamMaxStreamDurationReached" "The upstream stream reached its maximum duration.";
+    20 RESPONSE_FROM_CACHE "RFCF" "ResponseFromCacheFilter" "The response was served from a cache.";
     21 NO_FILTER_CONFIG_FOUND "NFCF" "NoFilterConfigFound" "A filter's configuration did not arrive.";
-    22 DURATION_TIMEOUT "DT" "DurationTimeout" "The stream or connection lasted too long.";
-    23 UPSTREAM_PROTOCOL_ERROR "UPE" "UpstreamProtocolError" "The upstream's response broke the protocol.";
+    22 DURATION_TIMEOUT "DT" "DurationTimeout" "The stream or connection reached its maximum duration.";
+    23 UPSTREAM_PROTOCOL_ERROR "UPE" "UpstreamProtocolError" "The upstream response had a protocol error.";
     24 NO_CLUSTER_FOUND "NC" "NoClusterFound" "The route's cluster does not exist.";
     25 OVERLOAD_MANAGER "OM" "OverloadManagerTerminated" "This proxy is overloaded.";
-    26 DNS_RESOLUTION_FAILED "DF" "DnsResolutionFailed" "The name did not resolve.";
-    27 DROP_OVERLOAD "DO" "DropOverload" "The control plane asked for a share to be dropped.";
+    26 DNS_RESOLUTION_FAILED "DF" "DnsResolutionFailed" "DNS resolution failed.";
+    27 DROP_OVERLOAD "DO" "DropOverload" "The control plane configured a fraction of requests to be dropped.";
     28 DOWNSTREAM_REMOTE_RESET "DR" "DownstreamRemoteReset" "The client reset the stream.";
-    29 UNCONDITIONAL_DROP_OVERLOAD "UDO" "UnconditionalDropOverload" "The control plane asked for everything to be dropped.";
+    29 UNCONDITIONAL_DROP_OVERLOAD "UDO" "UnconditionalDropOverload" "The control plane configured all requests to be dropped.";
 }
 
 impl Flags {

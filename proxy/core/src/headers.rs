@@ -231,7 +231,7 @@ impl<K: Key> Index<K> for Headers {
     type Output = HeaderValue;
 
     fn index(&self, key: K) -> &HeaderValue {
-        self.get(key).expect("there is such a header")
+        self.get(key).expect("header should be present")
     }
 }
 

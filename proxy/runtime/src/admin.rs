@@ -96,7 +96,7 @@ async fn accept(listener: Box<dyn Listener>, scope: Scope, control: Control) {
                 });
             }
             Err(error) => {
-                tracing::debug!(%error, "accept");
+                tracing::debug!(%error, "failed to accept an admin connection");
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         }

@@ -30,7 +30,7 @@ pub(crate) fn run(args: &[String]) -> anyhow::Result<Vec<u8>> {
 
 fn send_request(address: SocketAddr, method: &str, path: &str) -> anyhow::Result<Vec<u8>> {
     let path = path.trim_start_matches('/');
-    let no_response = || format!("the proxy at {address} does not answer");
+    let no_response = || format!("no response from the proxy at {address}");
     let mut stream = TcpStream::connect_timeout(&address, TIMEOUT).with_context(no_response)?;
     stream.set_read_timeout(Some(TIMEOUT))?;
     // HTTP/1.0: the answer ends with the connection.
@@ -45,7 +45,7 @@ fn send_request(address: SocketAddr, method: &str, path: &str) -> anyhow::Result
     let mut headers = [httparse::EMPTY_HEADER; MAX_HEADERS];
     let mut response = httparse::Response::new(&mut headers);
     let httparse::Status::Complete(head) = response.parse(&raw_response)? else {
-        bail!("the proxy at {address} broke off its answer");
+        bail!("incomplete response from the proxy at {address}");
     };
     let status = response.code.unwrap_or(0);
     let body = raw_response.split_off(head);
@@ -63,12 +63,12 @@ mod tests {
     fn request_with_canned_response(
         raw_response: &'static str,
     ) -> (anyhow::Result<Vec<u8>>, String) {
-        let listener = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port");
-        let address = listener.local_addr().expect("its address");
+        let listener = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("bind a port");
+        let address = listener.local_addr().expect("local address");
         let server = std::thread::spawn(move || {
-            let (mut stream, _) = listener.accept().expect("a client");
+            let (mut stream, _) = listener.accept().expect("accept a connection");
             let mut received = vec![0; 1024];
-            let length = stream.read(&mut received).expect("a request");
+            let length = stream.read(&mut received).expect("read the request");
             stream.write_all(raw_response.as_bytes()).expect("answered");
             String::from_utf8_lossy(&received[..length]).into_owned()
         });
@@ -84,9 +84,9 @@ mod tests {
             received.starts_with("GET /stats HTTP/1.0\r\n"),
             "{received}"
         );
-        assert_eq!(got.expect("an answer"), b"a: 1\nb: 2\n");
+        assert_eq!(got.expect("response body"), b"a: 1\nb: 2\n");
         let (got, _) = request_with_canned_response("HTTP/1.1 404 Not Found\r\n\r\ninvalid path\n");
-        let error = got.expect_err("an error").to_string();
+        let error = got.expect_err("404 should be an error").to_string();
         assert_eq!(error, "GET /stats: 404 invalid path");
         let args = ["proxy".to_owned(), "sidecar".to_owned()];
         assert!(run(&args).is_err());

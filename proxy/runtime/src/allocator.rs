@@ -30,7 +30,7 @@ struct FreeList {
 struct ThreadCache([FreeList; SIZES]);
 
 thread_local! {
-    static KEPT: ThreadCache = const {
+    static CACHE: ThreadCache = const {
         ThreadCache([const { FreeList { top: Cell::new(null_mut()), bytes: Cell::new(0) } }; SIZES])
     };
 }
@@ -124,7 +124,7 @@ unsafe impl GlobalAlloc for Allocator {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         let cached = class(layout)
-            .and_then(|(stack, size)| KEPT.try_with(|cached| cached.0[stack].pop(size)).ok()?);
+            .and_then(|(stack, size)| CACHE.try_with(|cached| cached.0[stack].pop(size)).ok()?);
         // SAFETY: the caller's promise of a size above zero.
         cached.unwrap_or_else(|| unsafe { alloc_uncached(layout) })
     }
@@ -138,7 +138,7 @@ unsafe impl GlobalAlloc for Allocator {
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
         let cached = class(layout).is_some_and(|(stack, size)| {
             // SAFETY: the caller gives up a block that we made for this layout.
-            KEPT.try_with(|cached| unsafe { cached.0[stack].push(block, size) }) == Ok(true)
+            CACHE.try_with(|cached| unsafe { cached.0[stack].push(block, size) }) == Ok(true)
         });
         if !cached {
             // SAFETY: as above.
@@ -203,13 +203,13 @@ mod tests {
                         let bytes = std::slice::from_raw_parts(block, size);
                         bytes.iter().all(|byte: &u8| *byte == mark)
                     };
-                    assert!(marked(block, old.size()), "turn {iteration}");
+                    assert!(marked(block, old.size()), "iteration {iteration}");
                     if rng.random() {
                         Allocator.dealloc(block, old);
                         continue;
                     }
                     let block = Allocator.realloc(block, old, size);
-                    assert!(marked(block, size.min(old.size())), "turn {iteration}");
+                    assert!(marked(block, size.min(old.size())), "iteration {iteration}");
                     (block, Layout::from_size_align(size, old.align()).unwrap())
                 };
                 assert_eq!(block.addr() % layout.align(), 0);

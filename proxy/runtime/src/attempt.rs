@@ -13,7 +13,7 @@ use trireme_proxy_core::config::Scheme;
 use trireme_proxy_core::head::RequestHead;
 use trireme_proxy_core::headers::Headers;
 use trireme_proxy_core::retry_backoff::ResetReason;
-use trireme_proxy_core::upstream::{ClusterState, Lease as Place};
+use trireme_proxy_core::upstream::{ClusterState, Lease as Permit};
 
 use crate::body::Body;
 use crate::h1::client::{self, SendError};
@@ -50,7 +50,7 @@ pub enum Failure {
 }
 
 enum Stage {
-    Acquiring(Local<'static, Result<(Lease, Place), PoolError>>),
+    Acquiring(Local<'static, Result<(Lease, Permit), PoolError>>),
     Attached(Lease),
     Http1(client::Sending),
     Http2(h2::client::Sending, Option<StreamSlot>),
@@ -61,7 +61,7 @@ enum Stage {
 /// What an attempt comes to next.
 pub enum Progress {
     /// It has a place on a connection; [`Attempt::send`] is to follow.
-    Attached(Place),
+    Attached(Permit),
     /// The response's head.
     Head(Box<Received>),
     /// It failed.
@@ -265,6 +265,6 @@ async fn resend(
     }
     Err(Failure::Broken(
         ResetReason::RemoteRefusedStream,
-        "connections kept going away".into(),
+        "connections kept draining before the request was sent".into(),
     ))
 }

@@ -27,13 +27,13 @@ const MAX_RESPONSE_BYTES: usize = 1024 * 1024;
 /// Why there is no answer.
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
-    #[error("it has no endpoint that this proxy knows")]
+    #[error("the service has no known endpoints")]
     NoHost,
-    #[error("no answer in time")]
+    #[error("timed out waiting for the response")]
     Timeout,
     #[error("{0}")]
     Broken(String),
-    #[error("it answered {0}")]
+    #[error("the service returned status {0}")]
     Status(StatusCode),
     #[error("it answered gRPC status {}", String::from_utf8_lossy(.0.as_bytes()))]
     Grpc(HeaderValue),
@@ -74,12 +74,12 @@ pub fn head(
         .as_deref()
         .or(cluster_host)
         .unwrap_or_default();
-    let mut head =
-        RequestHead::get(authority, path).ok_or(CallError::Malformed("its name or path"))?;
+    let mut head = RequestHead::get(authority, path)
+        .ok_or(CallError::Malformed("the service's authority or path"))?;
     head.method = Method::POST;
     for (name, value) in &callee.headers {
         let value = HeaderValue::try_from(value.render(facts))
-            .map_err(|_| CallError::Malformed("a header for it"))?;
+            .map_err(|_| CallError::Malformed("a configured request header"))?;
         head.headers.insert(name, value);
     }
     Ok(head)
@@ -134,7 +134,7 @@ pub async fn grpc<M: Message + Default>(
         }
         _ => None,
     };
-    message.ok_or(CallError::Malformed("its message"))
+    message.ok_or(CallError::Malformed("the response message"))
 }
 
 async fn exchange(
@@ -184,7 +184,7 @@ async fn exchange(
             }
             Progress::Failed(_) => {
                 return Err(CallError::Broken(
-                    "a limit of its cluster is reached".into(),
+                    "a circuit breaker of the service's cluster is open".into(),
                 ));
             }
         }
@@ -202,7 +202,7 @@ async fn exchange(
         }
         if body.len() > MAX_RESPONSE_BYTES {
             return Err(CallError::Broken(format!(
-                "its answer is longer than {MAX_RESPONSE_BYTES} bytes"
+                "the response is larger than {MAX_RESPONSE_BYTES} bytes"
             )));
         }
     }

@@ -108,7 +108,7 @@ fn address(text: &str) -> anyhow::Result<Option<SocketAddr>> {
     }
     text.parse()
         .map(Some)
-        .with_context(|| format!("{text:?} is not ADDRESS:PORT"))
+        .with_context(|| format!("invalid address {text:?}: expected ADDRESS:PORT or `none`"))
 }
 
 fn variable(name: &str) -> Option<String> {
@@ -121,10 +121,17 @@ fn options(args: impl IntoIterator<Item = String>) -> anyhow::Result<Options> {
     let role = match arguments.next().as_deref() {
         Some("sidecar") => Role::Member(NodeType::Sidecar),
         Some("router") => Role::Member(NodeType::Router),
-        Some("static") => Role::Static(arguments.next().context("static needs a file")?.into()),
+        Some("static") => Role::Static(
+            arguments
+                .next()
+                .context("`static` requires a FILE argument")?
+                .into(),
+        ),
         Some("--help" | "-h") | None => bail!("{USAGE}"),
         Some(other) => {
-            bail!("{other:?} is none of sidecar, router, static FILE, node DIRECTORY\n{USAGE}")
+            bail!(
+                "unknown mode {other:?}: expected sidecar, router, static FILE or node DIRECTORY\n{USAGE}"
+            )
         }
     };
     let mut parsed = Options {
@@ -152,7 +159,7 @@ fn options(args: impl IntoIterator<Item = String>) -> anyhow::Result<Options> {
             None => {
                 let value = arguments
                     .next()
-                    .with_context(|| format!("{argument} needs a value"))?;
+                    .with_context(|| format!("{argument} requires a value"))?;
                 (argument, value)
             }
         };
@@ -160,7 +167,7 @@ fn options(args: impl IntoIterator<Item = String>) -> anyhow::Result<Options> {
             "--concurrency" => {
                 parsed.concurrency = value
                     .parse()
-                    .with_context(|| format!("--concurrency {value}"))?;
+                    .with_context(|| format!("invalid value for --concurrency: {value}"))?;
             }
             "--admin" => parsed.admin = address(&value)?,
             "--status" => parsed.status = address(&value)?,
@@ -179,7 +186,9 @@ fn options(args: impl IntoIterator<Item = String>) -> anyhow::Result<Options> {
             }
             "--workload-api" => parsed.workload_api = value.into(),
             "--drain" => {
-                let seconds = value.parse().with_context(|| format!("--drain {value}"))?;
+                let seconds = value
+                    .parse()
+                    .with_context(|| format!("invalid value for --drain: {value}"))?;
                 parsed.drain = Duration::from_secs(seconds);
             }
             other => bail!("unknown option {other}\n{USAGE}"),
@@ -212,14 +221,15 @@ pub(crate) fn identity(
     variable: &dyn Fn(&str) -> Option<String>,
     labels: BTreeMap<String, String>,
 ) -> anyhow::Result<Identity> {
-    let need =
-        |name: &str| variable(name).with_context(|| format!("the environment has no {name}"));
+    let need = |name: &str| {
+        variable(name).with_context(|| format!("the environment variable {name} is not set"))
+    };
     let namespace = need("POD_NAMESPACE")?;
     let pod = need("POD_NAME")?;
     let address = need("INSTANCE_IP")?;
     let address: IpAddr = address
         .parse()
-        .with_context(|| format!("INSTANCE_IP {address:?} is no address"))?;
+        .with_context(|| format!("INSTANCE_IP {address:?} is not an IP address"))?;
     let domain = variable("CLUSTER_DOMAIN").unwrap_or_else(|| "cluster.local".into());
     let id = NodeId {
         node_type,
@@ -305,9 +315,10 @@ pub(crate) fn identity(
 /// # Errors
 /// When the file cannot be read, or names what cannot be applied.
 fn from_file(file: &Path) -> anyhow::Result<Snapshot> {
-    let bytes = std::fs::read(file).with_context(|| format!("reading {}", file.display()))?;
+    let bytes =
+        std::fs::read(file).with_context(|| format!("failed to read {}", file.display()))?;
     let response = DiscoveryResponse::decode(bytes.as_slice())
-        .with_context(|| format!("{} is no DiscoveryResponse", file.display()))?;
+        .with_context(|| format!("failed to decode {} as a DiscoveryResponse", file.display()))?;
     let mut resources = xds::ResourceStore::default();
     for any in &response.resources {
         resources.put(parse::resource(any)?);
@@ -386,7 +397,7 @@ pub(crate) fn runtime() -> anyhow::Result<tokio::runtime::LocalRuntime> {
     let runtime = crate::poll_coalescing::install(&mut Builder::new_current_thread())
         .enable_all()
         .build_local(LocalOptions::default())
-        .context("starting a worker")?;
+        .context("failed to start the worker runtime")?;
     runtime.spawn_local(crate::net::write_batch::run());
     Ok(runtime)
 }
@@ -446,7 +457,7 @@ async fn serve(options: Options) -> anyhow::Result<()> {
         if let Some(address) = address {
             admin::listen(&net, address, scope, &control)
                 .await
-                .with_context(|| format!("listening on {address}"))?;
+                .with_context(|| format!("failed to listen on {address}"))?;
         }
     }
     crate::spawn_background(&shared, &net);
@@ -475,7 +486,7 @@ async fn serve(options: Options) -> anyhow::Result<()> {
         let client = xds::run_tracking_members(shared.clone(), net.clone(), options, state_file);
         tokio::task::spawn_local(client);
     } else if matches!(options.role, Role::Member(_)) {
-        bail!("no control plane: set DISCOVERY_ADDRESS or --discovery");
+        bail!("no control plane address: set DISCOVERY_ADDRESS or --discovery");
     }
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
@@ -520,7 +531,7 @@ fn expose_identity(shared: &Arc<Shared>, socket: &Path) {
     if socket.parent().is_some_and(Path::is_dir)
         && let Err(error) = workload_api::listen(shared.clone(), socket)
     {
-        tracing::warn!(%error, socket = %socket.display(), "the Workload API is not served");
+        tracing::warn!(%error, socket = %socket.display(), "failed to start the SPIFFE Workload API");
     }
 }
 

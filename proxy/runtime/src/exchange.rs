@@ -14,8 +14,8 @@ use http_body::{Body as _, Frame, SizeHint};
 use trireme_proxy_core::Nanos;
 use trireme_proxy_core::config::{Authorizer, HttpProtocol};
 use trireme_proxy_core::exchange::{
-    Attempt as Wanted, Authorization, Context, Effect, Event, Exchange, MirrorRequest,
-    Protocol as Spoken, Reply as Local, ResponseHead,
+    Attempt as AttemptSpec, Authorization, Context, Effect, Event, Exchange, MirrorRequest,
+    Protocol as HttpVersion, Reply as Local, ResponseHead,
 };
 use trireme_proxy_core::head::RequestHead;
 use trireme_proxy_core::headers::Headers;
@@ -234,7 +234,7 @@ impl InFlight {
         true
     }
 
-    fn begin_attempt(&mut self, spec: Wanted) {
+    fn begin_attempt(&mut self, spec: AttemptSpec) {
         let http = &self.http;
         let protocol = match spec.cluster.config.http.protocol {
             // Changing the protocol is HTTP/1.1's.
@@ -243,7 +243,7 @@ impl InFlight {
             HttpProtocol::Http2 => Some(true),
             HttpProtocol::DownstreamForGrpc if !self.exchange.is_grpc() => Some(false),
             HttpProtocol::Downstream | HttpProtocol::DownstreamForGrpc => {
-                Some(http.connection.protocol == Spoken::Http2)
+                Some(http.connection.protocol == HttpVersion::Http2)
             }
             HttpProtocol::Alpn => None,
         };

@@ -85,7 +85,7 @@ pub fn check(
         };
         outcome.await.unwrap_or_else(|error| {
             if worker.may_log("authorizer") {
-                tracing::warn!(cluster = %callee.cluster, %error, fails_open = authorizer.fails_open, "an authorizer gives no verdict");
+                tracing::warn!(cluster = %callee.cluster, %error, fails_open = authorizer.fails_open, "external authorization check failed");
             }
             Authorization::Error
         })
@@ -290,9 +290,9 @@ fn from_grpc_response(response: CheckResponse) -> Result<Authorization, CallErro
     // Protobuf's default is OK, and some authorizers leave it at that.
     let allowed = response.status.is_none_or(|it| it.code == 0);
     match (allowed, response.http_response) {
-        (_, Some(HttpResponse::ErrorResponse(_))) => {
-            Err(CallError::Broken("it answered with an error".into()))
-        }
+        (_, Some(HttpResponse::ErrorResponse(_))) => Err(CallError::Broken(
+            "the service returned an error response".into(),
+        )),
         (_, Some(HttpResponse::DeniedResponse(denied))) => Ok(from_denied_response(denied)),
         (false, _) => Ok(from_denied_response(DeniedHttpResponse::default())),
         (true, Some(HttpResponse::OkResponse(ok))) => from_ok_response(ok),
@@ -344,26 +344,26 @@ fn edits(
     options: &[core::HeaderValueOption],
     default_action: AppendAction,
 ) -> Result<Vec<HeaderEdit>, CallError> {
-    use core::header_value_option::HeaderAppendAction as Said;
+    use core::header_value_option::HeaderAppendAction as ProtoAction;
     let mut edits = Vec::with_capacity(options.len());
     for option in options {
         let (name, value) = option
             .header
             .as_ref()
             .and_then(callout::header)
-            .ok_or(CallError::Malformed("a header in its answer"))?;
+            .ok_or(CallError::Malformed("a response header"))?;
         #[allow(deprecated)]
         let action = match (
             option.append.as_ref().map(|it| it.value),
             option.append_action(),
         ) {
             (Some(true), _) => AppendAction::AppendIfExistsOrAdd,
-            (Some(false), _) | (None, Said::OverwriteIfExistsOrAdd) => {
+            (Some(false), _) | (None, ProtoAction::OverwriteIfExistsOrAdd) => {
                 AppendAction::OverwriteIfExistsOrAdd
             }
-            (None, Said::AddIfAbsent) => AppendAction::AddIfAbsent,
-            (None, Said::OverwriteIfExists) => AppendAction::OverwriteIfExists,
-            (None, Said::AppendIfExistsOrAdd) => default_action,
+            (None, ProtoAction::AddIfAbsent) => AppendAction::AddIfAbsent,
+            (None, ProtoAction::OverwriteIfExists) => AppendAction::OverwriteIfExists,
+            (None, ProtoAction::AppendIfExistsOrAdd) => default_action,
         };
         if !FRAMING.contains(&name) {
             edits.push((name, value, action));

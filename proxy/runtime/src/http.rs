@@ -10,7 +10,7 @@ use http::{HeaderValue, StatusCode};
 use tokio::time::Instant;
 use trireme_proxy_core::Nanos;
 use trireme_proxy_core::config::{Codec, HttpConnectionManager, TrafficDirection};
-use trireme_proxy_core::exchange::{Authorization, Connection, Exchange, Protocol as Spoken};
+use trireme_proxy_core::exchange::{Authorization, Connection, Exchange, Protocol as HttpVersion};
 use trireme_proxy_core::flags::Flags;
 use trireme_proxy_core::head::RequestHead;
 use trireme_proxy_core::headers::Headers;
@@ -70,7 +70,7 @@ impl HttpConnection {
     pub(crate) fn record_start(&self) {
         self.stats.add(HttpStat::RequestTotal);
         self.stats.add(HttpStat::RequestActive);
-        let http2 = self.connection.protocol == Spoken::Http2;
+        let http2 = self.connection.protocol == HttpVersion::Http2;
         self.stats.add(if http2 {
             HttpStat::RequestHttp2Total
         } else {
@@ -333,7 +333,11 @@ pub async fn serve(
         manager.clone(),
         downstream.peer,
         downstream.destination,
-        if http2 { Spoken::Http2 } else { Spoken::Http11 },
+        if http2 {
+            HttpVersion::Http2
+        } else {
+            HttpVersion::Http11
+        },
     );
     connection.original_destination = Some(downstream.destination);
     connection.tls = downstream.tls;
@@ -495,7 +499,7 @@ async fn serve_http2(
                 if matches!(error, h2::Broken::Protocol(..)) {
                     http.stats.add(HttpStat::ConnectionProtocolError);
                 }
-                tracing::trace!(peer = %http.downstream.peer, %error, "HTTP/2");
+                tracing::trace!(peer = %http.downstream.peer, %error, "downstream HTTP/2 connection failed");
             }
         },
         () = PollOnWake::new(closed) => {}

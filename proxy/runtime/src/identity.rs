@@ -112,7 +112,7 @@ pub async fn write_files(shared: Arc<Shared>, directory: PathBuf) {
         ] {
             let file = directory.join(name);
             if let Err(error) = trireme_atomic_file::replace_unsynced(&file, content) {
-                tracing::warn!(%error, file = %file.display(), "a certificate cannot be written to OUTPUT_CERTS");
+                tracing::warn!(%error, file = %file.display(), "failed to write a certificate to OUTPUT_CERTS");
             }
         }
     }

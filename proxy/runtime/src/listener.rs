@@ -172,7 +172,7 @@ pub async fn apply(worker: &Rc<Worker>, snapshot: &Snapshot) {
                 tokio::task::spawn_local(accept(worker.clone(), address, listener, token));
             }
             Err(error) => {
-                tracing::warn!(%address, %error, "cannot listen");
+                tracing::warn!(%address, %error, "failed to bind the listener");
                 worker.listening(address, false);
                 let worker = worker.clone();
                 tokio::task::spawn_local(async move {
@@ -218,7 +218,7 @@ async fn accept(
                 });
             }
             Err(error) => {
-                tracing::debug!(%address, %error, "accept");
+                tracing::debug!(%address, %error, "failed to accept a connection");
                 tokio::time::sleep(ACCEPT_BACKOFF).await;
             }
         }
@@ -275,7 +275,7 @@ async fn connection(worker: &Rc<Worker>, bound: Rc<ActiveListener>, accepted: Ac
     let inspection = match inspect::inspect(&mut transport, &active.listener, inspectors).await {
         Ok(inspection) => inspection,
         Err(error) => {
-            tracing::trace!(peer = %accepted.peer, %error, "before the filter chain");
+            tracing::trace!(peer = %accepted.peer, %error, "listener filters failed");
             return;
         }
     };
@@ -311,7 +311,7 @@ async fn connection(worker: &Rc<Worker>, bound: Rc<ActiveListener>, accepted: Ac
         id: worker.next_connection(),
     };
     if let Some(details) = network_rbac::denial_reason(worker, selected, &downstream).await {
-        tracing::debug!(peer = %downstream.peer, %destination, details, "a connection is refused");
+        tracing::debug!(peer = %downstream.peer, %destination, details, "connection denied by authorization");
         if let Filter::Tcp(proxy) = &selected.filter {
             tcp::log_denied(worker, &downstream, proxy, &details);
         }
@@ -356,7 +356,7 @@ async fn terminate_tls(
     let server_tls = match worker.server_tls(tls) {
         Ok(server_tls) => server_tls,
         Err(error) => {
-            tracing::warn!(chain = %chain.name, %error, "TLS");
+            tracing::warn!(chain = %chain.name, %error, "failed to build the downstream TLS configuration");
             return None;
         }
     };
@@ -387,9 +387,11 @@ async fn terminate_tls(
         Ok(Err(error)) => {
             match tls::rejection_reason(&error) {
                 Some(reason) if worker.may_log(reason) => {
-                    tracing::warn!(chain = %chain.name, peer = %from, reason, %error, "a client is refused");
+                    tracing::warn!(chain = %chain.name, peer = %from, reason, %error, "rejected a downstream TLS connection");
                 }
-                _ => tracing::debug!(chain = %chain.name, %error, "TLS handshake"),
+                _ => {
+                    tracing::debug!(chain = %chain.name, %error, "downstream TLS handshake failed")
+                }
             }
             None
         }

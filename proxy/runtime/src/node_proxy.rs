@@ -52,11 +52,15 @@ struct PodWorkers {
 /// Serves the pods of `directory` until there is none.
 pub(crate) async fn run(directory: &Path) -> anyhow::Result<()> {
     let within = |name: &str| directory.join(name);
-    let _lock = lock_pid_file(&within("proxy.pid"))
-        .with_context(|| format!("becoming the one proxy of {}", directory.display()))?;
+    let _lock = lock_pid_file(&within("proxy.pid")).with_context(|| {
+        format!(
+            "failed to acquire the node proxy lock in {}",
+            directory.display()
+        )
+    })?;
     raise_fd_limit();
     let listener = listen(directory)
-        .with_context(|| format!("listening on {}", within("proxy.sock").display()))?;
+        .with_context(|| format!("failed to listen on {}", within("proxy.sock").display()))?;
     let mut workers = PodWorkers {
         serving: BTreeMap::new(),
         stopping: Vec::new(),
@@ -66,12 +70,12 @@ pub(crate) async fn run(directory: &Path) -> anyhow::Result<()> {
     let mut _agent = None;
     loop {
         if let Err(error) = workers.reconcile(&within("pods")) {
-            tracing::warn!(%error, "the node's pods cannot be listed; going on with those that are known");
+            tracing::warn!(%error, "failed to list enrolled pods; continuing with the known ones");
         } else if workers.serving.is_empty() {
             break;
         }
         if let Err(error) = rotate(&within(LOG)) {
-            tracing::debug!(%error, "the log was not begun anew");
+            tracing::debug!(%error, "failed to rotate the log");
         }
         tokio::select! {
             Ok((stream, _)) = listener.accept() => {

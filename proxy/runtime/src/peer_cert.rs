@@ -97,7 +97,7 @@ pub fn verify_identity(presented: Option<&[CertificateDer<'_>]>, identity: &str)
     }
     let presented = names.uris.join(", ");
     Err(io::Error::other(format!(
-        "the server is {presented:?}, and not {identity}"
+        "the server's identity is {presented:?}, expected {identity}"
     )))
 }
 

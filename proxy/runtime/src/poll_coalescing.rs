@@ -63,22 +63,22 @@ impl Coalescer {
 }
 
 thread_local! {
-    static PACE: RefCell<Coalescer> = RefCell::default();
+    static COALESCER: RefCell<Coalescer> = RefCell::default();
 }
 
 /// Something that this worker passed on was answered after so long.
 pub fn record_response(latency: Duration) {
-    PACE.with_borrow_mut(|coalescer| coalescer.record_response(latency));
+    COALESCER.with_borrow_mut(|coalescer| coalescer.record_response(latency));
 }
 
 /// Whether so many requests come that they are gathered.
 pub fn is_loaded() -> bool {
-    PACE.with_borrow(|coalescer| !coalescer.poll_interval.is_zero())
+    COALESCER.with_borrow(|coalescer| !coalescer.poll_interval.is_zero())
 }
 
 #[cfg(test)]
 pub fn simulate_load() {
-    PACE.with_borrow_mut(|coalescer| coalescer.poll_interval = MAX_POLL_INTERVAL);
+    COALESCER.with_borrow_mut(|coalescer| coalescer.poll_interval = MAX_POLL_INTERVAL);
 }
 
 /// Has a runtime of this thread keep pace. The simulator's has none.
@@ -87,12 +87,14 @@ pub fn install(runtime: &mut Builder) -> &mut Builder {
     unsafe { libc::prctl(libc::PR_SET_TIMERSLACK, TIMER_SLACK_NANOS) };
     runtime
         .on_thread_park(|| {
-            if let Some(pause) = PACE.with_borrow_mut(|coalescer| coalescer.pause(Instant::now())) {
+            if let Some(pause) =
+                COALESCER.with_borrow_mut(|coalescer| coalescer.pause(Instant::now()))
+            {
                 std::thread::sleep(pause);
             }
         })
         .on_thread_unpark(|| {
-            PACE.with_borrow_mut(|coalescer| coalescer.last_poll = Some(Instant::now()))
+            COALESCER.with_borrow_mut(|coalescer| coalescer.last_poll = Some(Instant::now()))
         })
 }
 

@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use trireme_proxy_core::config::{Http2Options, Priority, TcpKeepalive};
 use trireme_proxy_core::planted::{self, Bug};
 use trireme_proxy_core::upstream::{
-    self, Admission, ClusterState, ConnectionPermit, Host, Lease as Place,
+    self, Admission, ClusterState, ConnectionPermit, Host, Lease as Permit,
     PendingPermit as WaitingLimit, PoolView,
 };
 
@@ -222,7 +222,7 @@ impl Drop for ConnectionGuard {
 }
 
 struct PendingRequest {
-    sender: oneshot::Sender<Result<(Lease, Place), PoolError>>,
+    sender: oneshot::Sender<Result<(Lease, Permit), PoolError>>,
     limit: WaitingLimit,
 }
 
@@ -346,7 +346,7 @@ impl HostPool {
     pub async fn acquire(
         self: &Rc<Self>,
         cluster: &Arc<ClusterState>,
-    ) -> Result<(Lease, Place), PoolError> {
+    ) -> Result<(Lease, Permit), PoolError> {
         if let Some(acquired) = self.acquire_ready(cluster) {
             return acquired;
         }
@@ -371,7 +371,7 @@ impl HostPool {
         drop(permit);
         match acquired {
             Ok(acquired) => acquired,
-            Err(_) => Err(PoolError::Connect("the pool is gone".into())),
+            Err(_) => Err(PoolError::Connect("the connection pool was dropped".into())),
         }
     }
 
@@ -379,7 +379,7 @@ impl HostPool {
     pub fn acquire_ready(
         &self,
         cluster: &Arc<ClusterState>,
-    ) -> Option<Result<(Lease, Place), PoolError>> {
+    ) -> Option<Result<(Lease, Permit), PoolError>> {
         if !Arc::ptr_eq(&self.cluster.borrow(), cluster) {
             *self.cluster.borrow_mut() = cluster.clone();
         }
@@ -584,7 +584,7 @@ impl h1::client::Recycler for HostPool {
 /// Takes a request that gave up out of the queue, and its place in the limit with it.
 struct PendingGuard<'a> {
     pool: &'a HostPool,
-    receiver: oneshot::Receiver<Result<(Lease, Place), PoolError>>,
+    receiver: oneshot::Receiver<Result<(Lease, Permit), PoolError>>,
 }
 
 impl Drop for PendingGuard<'_> {

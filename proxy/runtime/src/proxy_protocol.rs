@@ -68,8 +68,8 @@ mod tests {
 
     fn ends(peer: &str, destination: &str) -> Option<ConnectionAddresses> {
         Some(ConnectionAddresses {
-            peer: peer.parse().expect("an address"),
-            destination: destination.parse().expect("an address"),
+            peer: peer.parse().expect("valid address"),
+            destination: destination.parse().expect("valid address"),
         })
     }
 

@@ -258,7 +258,7 @@ impl Shared {
         let now = self.now();
         self.live
             .send_modify(|live| *live = Arc::new(live.update(snapshot, now)));
-        tracing::debug!(generation, "configuration in force");
+        tracing::debug!(generation, "applied configuration");
     }
 
     /// Takes secrets.

@@ -30,10 +30,10 @@ const MAX_SECRET_BYTES: u64 = 1024 * 1024;
 #[derive(Debug, Error)]
 pub enum TlsError {
     /// The secret discovery service has not sent it.
-    #[error("secret {0} has not arrived")]
+    #[error("secret {0} has not been received over SDS")]
     Absent(Arc<str>),
     /// A file could not be read.
-    #[error("{file}: {error}")]
+    #[error("failed to read {file}: {error}")]
     File {
         /// Which file.
         file: Arc<str>,
@@ -103,15 +103,17 @@ pub(crate) fn chain(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError
     match chain {
         Ok(chain) if !chain.is_empty() => Ok(chain),
         Ok(_) => Err(TlsError::Secret(
-            "there is no certificate in the secret".into(),
+            "the secret contains no certificate".into(),
         )),
-        Err(error) => Err(TlsError::Secret(format!("certificate: {error}"))),
+        Err(error) => Err(TlsError::Secret(format!(
+            "failed to parse the certificate: {error}"
+        ))),
     }
 }
 
 pub(crate) fn key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, TlsError> {
     PrivateKeyDer::from_pem_slice(pem)
-        .map_err(|error| TlsError::Secret(format!("private key: {error}")))
+        .map_err(|error| TlsError::Secret(format!("failed to parse the private key: {error}")))
 }
 
 fn roots(pem: &[u8]) -> Result<Arc<RootCertStore>, TlsError> {
@@ -144,8 +146,7 @@ fn trust_roots(
     let found = SYSTEM_ROOTS
         .iter()
         .find_map(|path| std::fs::read(path).ok());
-    let pem =
-        found.ok_or_else(|| TlsError::Secret("the system has no authorities installed".into()))?;
+    let pem = found.ok_or_else(|| TlsError::Secret("no system CA bundle is installed".into()))?;
     roots(&pem).map(Some)
 }
 
@@ -239,9 +240,11 @@ pub fn server(tls: &DownstreamTls, secrets: &Secrets) -> Result<Arc<ServerTls>, 
                 } else {
                     verifier.allow_unauthenticated()
                 };
-                let inner = verifier
-                    .build()
-                    .map_err(|error| TlsError::Secret(format!("client authorities: {error}")))?;
+                let inner = verifier.build().map_err(|error| {
+                    TlsError::Secret(format!(
+                        "invalid CA bundle for client certificates: {error}"
+                    ))
+                })?;
                 builder.with_client_cert_verifier(Arc::new(ClientVerifier {
                     inner,
                     constraints: CertConstraints::from_context(context),
@@ -311,24 +314,28 @@ impl CertConstraints {
 
 /// Why a handshake failed, if it was for the peer's certificate.
 pub fn rejection_reason(error: &io::Error) -> Option<&'static str> {
-    use rustls::CertificateError as Fault;
+    use rustls::CertificateError as CertError;
     let cause = match error.get_ref()?.downcast_ref::<rustls::Error>()? {
-        rustls::Error::NoCertificatesPresented => return Some("it shows no certificate"),
+        rustls::Error::NoCertificatesPresented => {
+            return Some("the client presented no certificate");
+        }
         rustls::Error::InvalidCertificate(cause) => cause,
         _ => return None,
     };
     Some(match cause {
-        Fault::Expired | Fault::ExpiredContext { .. } => "its certificate has run out",
-        Fault::NotValidYet | Fault::NotValidYetContext { .. } => {
-            "its certificate is not valid yet: compare the clocks"
+        CertError::Expired | CertError::ExpiredContext { .. } => {
+            "the client certificate has expired"
         }
-        Fault::UnknownIssuer | Fault::BadSignature => {
-            "no authority that is believed has signed its certificate"
+        CertError::NotValidYet | CertError::NotValidYetContext { .. } => {
+            "the client certificate is not valid yet; check for clock skew"
         }
-        Fault::ApplicationVerificationFailure => {
-            "its certificate is for a name or trust domain that is not taken here"
+        CertError::UnknownIssuer | CertError::BadSignature => {
+            "the client certificate is not signed by a trusted CA"
         }
-        _ => "its certificate is not fit for a client",
+        CertError::ApplicationVerificationFailure => {
+            "the client certificate's name or trust domain is not allowed"
+        }
+        _ => "the certificate is not valid for client authentication",
     })
 }
 
@@ -538,7 +545,7 @@ pub fn server_name(
 ) -> Result<ServerName<'static>, TlsError> {
     match sni {
         Some(name) if !name.is_empty() => ServerName::try_from(name.to_owned())
-            .map_err(|_| TlsError::Secret(format!("{name:?} cannot be sent as a server name"))),
+            .map_err(|_| TlsError::Secret(format!("{name:?} is not a valid TLS server name"))),
         _ => Ok(ServerName::IpAddress(address.into())),
     }
 }

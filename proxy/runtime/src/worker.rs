@@ -281,7 +281,7 @@ impl Worker {
     }
 
     pub(crate) fn listening(&self, address: SocketAddr, bound: bool) {
-        tracing::debug!(%address, bound, "listen");
+        tracing::debug!(%address, bound, "listener bind finished");
         let mut failed = self.failed_binds.borrow_mut();
         failed.retain(|it| *it != address && self.listeners.binds(*it));
         failed.extend((!bound).then_some(address));

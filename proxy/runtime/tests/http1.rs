@@ -63,7 +63,7 @@ fn run<F: Future>(test: F) -> F::Output {
     runtime.block_on(async {
         tokio::time::timeout(TEST_TIMEOUT, test)
             .await
-            .expect("in time")
+            .expect("test timed out")
     })
 }
 
@@ -129,22 +129,22 @@ fn rejects_ambiguous_requests() {
     let large = format!("x: {}\r\n", "v".repeat(61 * 1024));
     let cases: Vec<(&str, String, &str)> = vec![
         (
-            "length and chunks",
+            "Content-Length before chunked",
             head("content-length: 4\r\ntransfer-encoding: chunked\r\n"),
             "400",
         ),
         (
-            "chunks and length",
+            "chunked before Content-Length",
             head("transfer-encoding: chunked\r\ncontent-length: 4\r\n"),
             "400",
         ),
         (
-            "two lengths",
+            "conflicting Content-Length headers",
             head("content-length: 4\r\ncontent-length: 5\r\n"),
             "400",
         ),
         (
-            "one length twice",
+            "duplicate Content-Length",
             head("content-length: 4\r\ncontent-length: 4\r\n"),
             "400",
         ),
@@ -158,11 +158,15 @@ fn rejects_ambiguous_requests() {
         ),
         ("an empty length", head("content-length: \r\n"), "400"),
         (
-            "a length past 2^64",
+            "Content-Length of 2^64",
             head("content-length: 18446744073709551616\r\n"),
             "400",
         ),
-        ("another coding", head("transfer-encoding: gzip\r\n"), "501"),
+        (
+            "unsupported transfer coding",
+            head("transfer-encoding: gzip\r\n"),
+            "501",
+        ),
         (
             "a coding after chunked",
             head("transfer-encoding: chunked, gzip\r\n"),
@@ -174,7 +178,7 @@ fn rejects_ambiguous_requests() {
             "501",
         ),
         (
-            "a coding with a tab",
+            "transfer coding with a vertical tab",
             head("transfer-encoding: chunked\x0b\r\n"),
             "400",
         ),
@@ -223,7 +227,7 @@ fn rejects_ambiguous_requests() {
         ("many headers", head(&many), "431"),
         ("a large head", head(&large), "431"),
         (
-            "a head without end",
+            "oversized head that never ends",
             format!("GET / HTTP/1.1\r\nx: {}", "v".repeat(61 * 1024)),
             "431",
         ),
@@ -246,9 +250,12 @@ fn rejects_invalid_chunks() {
         ("a signed size", "-3\r\nabc\r\n0\r\n\r\n"),
         ("a prefixed size", "0x3\r\nabc\r\n0\r\n\r\n"),
         ("a size with a space", "3 \r\nabc\r\n0\r\n\r\n"),
-        ("a size past 2^64", "10000000000000003\r\nabc\r\n0\r\n\r\n"),
+        (
+            "chunk size above 2^64",
+            "10000000000000003\r\nabc\r\n0\r\n\r\n",
+        ),
         ("a size without CR", "3\nabc\r\n0\r\n\r\n"),
-        ("data past its size", "3\r\nabcd\r\n0\r\n\r\n"),
+        ("chunk longer than its size", "3\r\nabcd\r\n0\r\n\r\n"),
         ("data without CRLF", "3\r\nabc0\r\n\r\n"),
         ("an extension with a bare CR", "3;a\rb\r\nabc\r\n0\r\n\r\n"),
         ("a trailer without colon", "0\r\nbroken\r\n\r\n"),

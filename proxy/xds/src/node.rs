@@ -34,7 +34,7 @@ pub enum NodeIdError {
     Shape(String),
     #[error("node id {id:?}: type {found:?} is neither sidecar nor router")]
     Type { id: String, found: String },
-    #[error("node id {id:?}: {found:?} is no IP address")]
+    #[error("node id {id:?}: {found:?} is not a valid IP address")]
     Address { id: String, found: String },
 }
 

@@ -8,9 +8,9 @@ use crate::pb::google::protobuf::Any;
 /// Why an `Any` does not hold what it should.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum UnpackError {
-    #[error("holds {found}, not {expected}")]
+    #[error("contains {found}, expected {expected}")]
     Type { expected: String, found: String },
-    #[error("holds no valid {expected}: {source}")]
+    #[error("failed to decode {expected}: {source}")]
     Bytes {
         expected: String,
         source: prost::DecodeError,

@@ -172,12 +172,14 @@ fn cluster_errors_name_field_and_object() {
         let mut message = eds_cluster();
         message.metadata = caused_by("/apis/rule");
         change(&mut message);
-        parse::cluster(&message).expect_err("refused").to_string()
+        parse::cluster(&message)
+            .expect_err("should be rejected")
+            .to_string()
     };
     assert_eq!(
         error_for(&|message| message.lb_policy = of_cluster::LbPolicy::ClusterProvided as i32),
-        "CDS \"outbound|80||reviews\": lb_policy: CLUSTER_PROVIDED belongs to ORIGINAL_DST clusters, \
-         and they to it (caused by /apis/rule)"
+        "CDS \"outbound|80||reviews\": lb_policy: must be CLUSTER_PROVIDED if and only if the cluster type is \
+         ORIGINAL_DST (caused by /apis/rule)"
     );
     assert_eq!(
         error_for(&|message| {
@@ -274,7 +276,7 @@ fn endpoints_of_one_workload_share_their_labels() {
     assert_eq!((near.priority, near.weight), (0, Some(3)));
     assert_eq!(&*near.locality.zone, "z0");
     let [one, two] = &near.endpoints[..] else {
-        panic!("two endpoints");
+        panic!("expected two endpoints");
     };
     assert!(std::sync::Arc::ptr_eq(&one.labels, &two.labels));
     assert_eq!(one.labels.get("version"), Some("v1"));
@@ -291,16 +293,18 @@ fn rejects_priority_gaps_and_hostname_endpoints() {
             endpoints,
             ..endpoint::ClusterLoadAssignment::default()
         };
-        parse::endpoints(&message).expect_err("refused").to_string()
+        parse::endpoints(&message)
+            .expect_err("should be rejected")
+            .to_string()
     };
     assert_eq!(
         error_for(vec![locality(0, vec![]), locality(2, vec![])]),
-        "EDS \"reviews\": endpoints: priorities must have no gap: there is none of priority 1"
+        "EDS \"reviews\": endpoints: priorities must be contiguous, but priority 1 is missing"
     );
     assert_eq!(
         error_for(vec![locality(0, vec![lb_endpoint("example.com", "v1")])]),
-        "EDS \"reviews\": endpoints[0].lb_endpoints[0].endpoint.address.socket_address.address: \
-         \"example.com\" is no IP address"
+        "EDS \"reviews\": endpoints[0].lb_endpoints[0].endpoint.address.socket_address.address: \"example.com\" is \
+         not a valid IP address"
     );
 }
 
@@ -426,10 +430,10 @@ fn parses_route_policies() {
     assert_eq!(route.matches.path, PathMatch::Prefix("/".into()));
     assert_eq!(&*route.matches.headers[0].name, "x-user");
     let RouteAction::Forward(forward) = &route.action else {
-        panic!("it forwards");
+        panic!("expected a forwarding action");
     };
     let ClusterSpecifier::Weighted(weighted) = &forward.cluster else {
-        panic!("it splits");
+        panic!("expected weighted clusters");
     };
     let weights: Vec<(&str, u32)> = weighted
         .clusters
@@ -482,7 +486,7 @@ fn parses_route_policies() {
 fn route_errors_name_source_object() {
     let error_for = |one: route::Route| {
         parse::routes(&configuration(vec![one]))
-            .expect_err("refused")
+            .expect_err("should be rejected")
             .to_string()
     };
     assert_eq!(
@@ -547,7 +551,9 @@ fn route_errors_name_source_object() {
     let mut other = twice.virtual_hosts[0].clone();
     other.name = "other".into();
     twice.virtual_hosts.push(other);
-    let text = parse::routes(&twice).expect_err("refused").to_string();
+    let text = parse::routes(&twice)
+        .expect_err("should be rejected")
+        .to_string();
     assert!(text.contains("domain reviews"), "{text}");
     // Where the route says nothing, its virtual host does.
     let mut anonymous = split(|action| action.timeout = seconds(-1));
@@ -684,8 +690,11 @@ fn listener_errors_include_inline_route_path() {
         filter_chains: chains,
         ..listener::Listener::default()
     };
-    let error_for =
-        |message: listener::Listener| parse::listener(&message).expect_err("refused").to_string();
+    let error_for = |message: listener::Listener| {
+        parse::listener(&message)
+            .expect_err("should be rejected")
+            .to_string()
+    };
     assert_eq!(
         error_for(with(vec![chain(pack(&manager(inline)), 80)])),
         format!(
@@ -719,12 +728,12 @@ fn resource_is_dispatched_by_type_url() {
         value: vec![],
     });
     assert_eq!(
-        unknown.expect_err("refused").to_string(),
+        unknown.expect_err("should be rejected").to_string(),
         "resources of type \"type.googleapis.com/x\" are not known"
     );
     let nameless = parse::cluster(&cluster::Cluster::default());
     assert_eq!(
-        nameless.expect_err("refused").to_string(),
+        nameless.expect_err("should be rejected").to_string(),
         "CDS \"\": name: must not be empty"
     );
     assert!(
@@ -739,14 +748,14 @@ proptest! {
 
     /// Whatever comes over the wire is read or refused.
     #[test]
-    fn nothing_on_the_wire_breaks_the_reader(kind in 0..5_usize, bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+    fn random_bytes_do_not_panic(kind in 0..5_usize, bytes in prop::collection::vec(any::<u8>(), 0..200)) {
         let any = Any { type_url: Kind::ALL[kind].type_url().into(), value: bytes };
         let _ = parse::resource(&any);
     }
 
     /// Valid messages with some bytes changed, which get further than noise.
     #[test]
-    fn nor_do_messages_with_mistakes(at in any::<prop::sample::Index>(), byte in any::<u8>(), which in 0..3_usize) {
+    fn mutated_messages_do_not_panic(at in any::<prop::sample::Index>(), byte in any::<u8>(), which in 0..3_usize) {
         let mut any = match which {
             0 => pack(&eds_cluster()),
             1 => pack(&configuration(vec![split(|action| action.timeout = seconds(1))])),

@@ -23,8 +23,8 @@ pub fn differences(findings: &mut Vec<String>) -> Result<()> {
         for product_set in sets.difference(&all) {
             let test_sets: Vec<&str> = all.iter().map(String::as_str).collect();
             findings.push(format!(
-                "{package} is compiled twice: the product has it with the features [{product_set}], the tests with [{}]; \
-                 let a crate of the product ask for what is missing",
+                "{package} is compiled twice: with the features [{product_set}] for the product and [{}] for the \
+                 tests; enable the missing features in a product crate",
                 test_sets.join("] or [")
             ));
         }
@@ -34,13 +34,14 @@ pub fn differences(findings: &mut Vec<String>) -> Result<()> {
 
 /// Package and version to the sets of features that it is compiled with.
 fn features(selection: &[&str]) -> Result<BTreeMap<String, BTreeSet<String>>> {
-    let cargo = std::env::var_os("CARGO").context("run it by `cargo run`")?;
+    let cargo =
+        std::env::var_os("CARGO").context("CARGO is not set; run this with `cargo xtask`")?;
     let output = Command::new(cargo)
         .args(["tree", "--locked", "--prefix", "none", "-f", "{p}\t{f}\t"])
         .args(selection)
         .output()?;
     let stderr = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "cargo tree: {stderr}");
+    ensure!(output.status.success(), "cargo tree failed: {stderr}");
     let mut found: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for line in String::from_utf8(output.stdout)?.lines() {
         if let [package, features, _] = *line.split('\t').collect::<Vec<_>>() {

@@ -28,8 +28,7 @@ pub fn unread(root: &Path, findings: &mut Vec<String>) -> Result<()> {
             let is_exempt = exemptions.is_some_and(|it| it.contains(field) || it.contains("*"));
             if !is_read(field) && !is_exempt {
                 findings.push(format!(
-                    "{name}.{field} is accepted, and no code reads it: do what it says, refuse it, or give the reason \
-                     in {UNREAD}"
+                    "{name}.{field} is accepted, but no code reads it: implement it, reject it, or give the reason in {UNREAD}"
                 ));
             }
         }
@@ -40,7 +39,9 @@ pub fn unread(root: &Path, findings: &mut Vec<String>) -> Result<()> {
             let is_needed =
                 known.is_some_and(|known| field == "*" || known.contains(field) && !is_read(field));
             if !is_needed {
-                findings.push(format!("{UNREAD}: {name}.{field} needs no excuse"));
+                findings.push(format!(
+                    "{UNREAD}: the exemption for {name}.{field} is not needed"
+                ));
             }
         }
     }

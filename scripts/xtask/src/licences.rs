@@ -34,7 +34,7 @@ pub fn check(root: &Path, findings: &mut Vec<String>) -> Result<()> {
     for banned in &rules.banned {
         if lock.contains(&format!("name = \"{banned}\"\n")) {
             findings.push(format!(
-                "{banned} is banned by deny.toml; `cargo tree -i {banned}` says who brings it"
+                "{banned} is banned by deny.toml; `cargo tree -i {banned}` shows what depends on it"
             ));
         }
     }
@@ -48,19 +48,20 @@ pub fn check(root: &Path, findings: &mut Vec<String>) -> Result<()> {
             ));
         }
     }
-    println!("licences: looked at {} crates", packages.len());
+    println!("licences: checked {} crates", packages.len());
     Ok(())
 }
 
 /// All crates that are compiled here and are not ours, with their licences.
 fn packages() -> Result<Vec<(String, String)>> {
-    let cargo = std::env::var_os("CARGO").context("run it by `cargo run`")?;
+    let cargo =
+        std::env::var_os("CARGO").context("CARGO is not set; run this with `cargo xtask`")?;
     let output = Command::new(cargo)
         .args(["tree", "--locked", "--workspace", "--prefix", "none"])
         .args(["-e", "normal,build,dev", "-f", "{p}\t{l}\t"])
         .output()?;
     let stderr = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "cargo tree: {stderr}");
+    ensure!(output.status.success(), "cargo tree failed: {stderr}");
     let text = String::from_utf8(output.stdout)?;
     let columns = text
         .lines()
@@ -121,7 +122,7 @@ impl Rules {
         let list = |text: &str, name: &str| -> Result<Vec<String>> {
             let (_, rest) = text
                 .split_once(name)
-                .with_context(|| format!("deny.toml: no {name}"))?;
+                .with_context(|| format!("deny.toml: {name} is missing"))?;
             let inner = rest.split(']').next().unwrap_or_default();
             Ok(inner
                 .split('"')
@@ -135,7 +136,7 @@ impl Rules {
             let name = exception
                 .split('"')
                 .nth(1)
-                .context("deny.toml: an exception for nobody")?;
+                .context("deny.toml: an exception names no crate")?;
             let licences = list(exception, "allow = [")?.into_iter();
             exceptions.extend(licences.map(|licence| (name.to_owned(), licence)));
         }

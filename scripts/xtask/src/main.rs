@@ -49,20 +49,20 @@ const FORBIDDEN: &[(&str, &str)] = &[
     ("std::net::Tcp", "sockets"),
     ("std::net::Udp", "sockets"),
     ("std::thread", "threads"),
-    ("std::fs", "the disk"),
+    ("std::fs", "file I/O"),
     ("Instant::now", "a clock"),
     ("SystemTime", "a clock"),
     ("time::Instant", "a clock"),
     ("Timestamp::now", "a clock"),
     ("Zoned::now", "a clock"),
-    ("OsRng", "the system's randomness"),
-    ("thread_rng", "the system's randomness"),
-    ("rand::rng", "the system's randomness"),
-    ("from_entropy", "the system's randomness"),
-    ("from_os_rng", "the system's randomness"),
-    ("getrandom", "the system's randomness"),
-    ("HashMap", "a map whose order can be seen"),
-    ("HashSet", "a set whose order can be seen"),
+    ("OsRng", "system randomness"),
+    ("thread_rng", "system randomness"),
+    ("rand::rng", "system randomness"),
+    ("from_entropy", "system randomness"),
+    ("from_os_rng", "system randomness"),
+    ("getrandom", "system randomness"),
+    ("HashMap", "a map with nondeterministic iteration order"),
+    ("HashSet", "a set with nondeterministic iteration order"),
 ];
 
 /// Rooms in the order of the arrow: a crate may depend on those before it in its row, on pure
@@ -126,11 +126,12 @@ const GENERIC_NAMES: &[&str] = &[
 
 fn main() -> Result<ExitCode> {
     // As it runs, not as it was built: a target directory may have served another checkout.
-    let manifest = std::env::var_os("CARGO_MANIFEST_DIR").context("run it by `cargo run`")?;
+    let manifest = std::env::var_os("CARGO_MANIFEST_DIR")
+        .context("CARGO_MANIFEST_DIR is not set; run this with `cargo xtask`")?;
     let root = Path::new(&manifest)
         .ancestors()
         .nth(2)
-        .context("the workspace's folder")?;
+        .context("failed to find the workspace root")?;
     let mut findings = Vec::new();
     let task = std::env::args().nth(1);
     match task.as_deref() {
@@ -167,8 +168,7 @@ fn tidy(root: &Path, findings: &mut Vec<String>) -> Result<()> {
     fields::unread(root, findings)?;
     if findings.is_empty() {
         println!(
-            "tidy: pure crates are pure, arrows point one way, files are one idea each, nothing is compiled twice, every \
-             field is read"
+            "tidy: all checks passed (purity, dependency direction, file sizes, duplicate builds, unread fields)"
         );
     }
     Ok(())
@@ -185,7 +185,7 @@ fn check_purity(root: &Path, file: &Path, findings: &mut Vec<String>) -> Result<
         for (word, reason) in FORBIDDEN {
             if code.contains(word) {
                 findings.push(format!(
-                    "{}:{}: a pure crate names {word}: {reason}; pass it in, or move this to an io crate",
+                    "{}:{}: a pure crate uses {word} ({reason}); pass it in, or move this code to a crate that does I/O",
                     relative(root, file),
                     number + 1
                 ));
@@ -199,14 +199,14 @@ fn check_file_size(root: &Path, file: &Path, findings: &mut Vec<String>) -> Resu
     let lines = std::fs::read_to_string(file)?.lines().count();
     if lines > MAX_LINES {
         findings.push(format!(
-            "{}: {lines} lines; past {MAX_LINES} a file holds two ideas",
+            "{}: {lines} lines exceed the limit of {MAX_LINES}; split the file",
             relative(root, file)
         ));
     }
     let stem = file.file_stem().and_then(|stem| stem.to_str());
     if stem.is_some_and(|stem| GENERIC_NAMES.contains(&stem)) {
         findings.push(format!(
-            "{}: name it by what it holds",
+            "{}: the file name is too generic; name it after its contents",
             relative(root, file)
         ));
     }
@@ -234,7 +234,7 @@ fn check_dependency_ranks(root: &Path, findings: &mut Vec<String>) -> Result<()>
         }
         let Some(own) = rank(package) else {
             findings.push(format!(
-                "{}: {package} has no place in the map (RANK in xtask)",
+                "{}: {package} has no dependency rank (add it to RANK in xtask)",
                 relative(root, &manifest)
             ));
             continue;
@@ -247,7 +247,7 @@ fn check_dependency_ranks(root: &Path, findings: &mut Vec<String>) -> Result<()>
             });
             if named && *other_rank >= own {
                 findings.push(format!(
-                    "{}: {package} depends on {other}: the arrow points back",
+                    "{}: {package} depends on {other}, which does not have a lower rank",
                     relative(root, &manifest)
                 ));
             }

@@ -10,7 +10,9 @@ use crate::{relative, sources};
 const FEATURE_ONLY_DEPENDENCIES: &[&str] = &["idna_adapter"];
 
 pub fn check(root: &Path, manifest: &Path, findings: &mut Vec<String>) -> Result<()> {
-    let directory = manifest.parent().context("a manifest lies in a folder")?;
+    let directory = manifest
+        .parent()
+        .context("a manifest has no parent directory")?;
     let text = std::fs::read_to_string(manifest)?;
     let own = read(&directory.join("src"))?;
     if own.is_empty() {
@@ -34,7 +36,7 @@ pub fn check(root: &Path, manifest: &Path, findings: &mut Vec<String>) -> Result
             let is_used = searched.iter().any(|text| uses_crate(text, dependency));
             if !is_used && !FEATURE_ONLY_DEPENDENCIES.contains(&dependency) {
                 findings.push(format!(
-                    "{}: nothing in {location} names {dependency}; it is waited for all the same",
+                    "{}: nothing in {location} uses {dependency}, but the build still waits for it; remove it",
                     relative(root, manifest)
                 ));
             }
@@ -43,7 +45,7 @@ pub fn check(root: &Path, manifest: &Path, findings: &mut Vec<String>) -> Result
     let has_tests = own.contains("#[test]") || own.contains("::test]") || own.contains("::test(");
     if !has_tests && !text.contains("\ntest = false\n") {
         findings.push(format!(
-            "{}: src has no tests, and is compiled again for them; say `test = false` under [lib] or [[bin]]",
+            "{}: src has no tests but is compiled again for them; set `test = false` under [lib] or [[bin]]",
             relative(root, manifest)
         ));
     }

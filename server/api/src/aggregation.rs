@@ -165,7 +165,10 @@ impl Aggregation {
         let mut api_services = self.api_services.clone();
         let reached = api_services.wait_for(|api_services| api_services.revision >= revision);
         if tokio::time::timeout(SYNC_TIMEOUT, reached).await.is_err() {
-            tracing::warn!(revision, "an APIService was not known in time");
+            tracing::warn!(
+                revision,
+                "timed out waiting for an APIService change to take effect"
+            );
         }
     }
 
@@ -242,12 +245,12 @@ pub(crate) async fn proxy_request(
     let unavailable = |why: &str| {
         let (name, host) = (&remote.name, remote.host());
         Status::unavailable(format!(
-            "service unavailable: {host}, which answers for APIService {name}: {why}"
+            "service unavailable: {host}, the backend of APIService {name}: {why}"
         ))
     };
     if !remote.is_available {
         return Err(unavailable(
-            "it is not there, as the APIService's conditions say",
+            "it is not available; check the conditions of the APIService",
         ));
     }
     let client = request.extensions().get::<OnUpgrade>().cloned();
@@ -280,7 +283,7 @@ fn upstream_request(
     *upstream.method_mut() = parts.method;
     *upstream.uri_mut() = path
         .parse()
-        .map_err(|_| Status::bad_request("this path cannot be passed on"))?;
+        .map_err(|_| Status::bad_request("the request path cannot be proxied"))?;
     let upgrades = parts.headers.contains_key(header::UPGRADE);
     let headers = upstream.headers_mut();
     for (name, value) in &parts.headers {
@@ -303,8 +306,11 @@ fn set_identity_headers(
     headers: &mut HeaderMap,
 ) -> Result<(), Status> {
     let value = |text: &str| {
-        HeaderValue::from_bytes(text.as_bytes())
-            .map_err(|_| Status::bad_request(format!("{text:?} cannot be told to another server")))
+        HeaderValue::from_bytes(text.as_bytes()).map_err(|_| {
+            Status::bad_request(format!(
+                "{text:?} is not a valid header value for an extension API server"
+            ))
+        })
     };
     headers.insert(header::HOST, value(&remote.host())?);
     headers.insert(USER, value(&identity.user)?);
@@ -316,8 +322,11 @@ fn set_identity_headers(
     }
     for (key, values) in &identity.extra {
         let key = utf8_percent_encode(key, HEADER_NAME_ESCAPES);
-        let name = HeaderName::from_bytes(format!("{EXTRA}{key}").as_bytes())
-            .map_err(|_| Status::bad_request(format!("{key} cannot be told to another server")))?;
+        let name = HeaderName::from_bytes(format!("{EXTRA}{key}").as_bytes()).map_err(|_| {
+            Status::bad_request(format!(
+                "user extra key {key} is not a valid header name for an extension API server"
+            ))
+        })?;
         for one in values {
             headers.append(name.clone(), value(one)?);
         }
@@ -390,7 +399,7 @@ async fn call(
     };
     let reply = tokio::time::timeout(REQUEST_TIMEOUT, exchange)
         .await
-        .unwrap_or_else(|_| Err(format!("no answer within {} s", REQUEST_TIMEOUT.as_secs())));
+        .unwrap_or_else(|_| Err(format!("timed out after {} s", REQUEST_TIMEOUT.as_secs())));
     let (host, port) = (remote.host(), remote.port);
     reply.map_err(|error| {
         format!("failing or missing response from https://{host}:{port}{path}: {error}")

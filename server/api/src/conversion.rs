@@ -225,7 +225,7 @@ fn validate_converted(old: &Value, mut new: Value, wanted: &str) -> Result<Value
             Some(Value::Object(entries)) if entries.values().all(Value::is_string) => {
                 map.insert(field.to_owned(), Value::Object(entries));
             }
-            _ => return Err(format!("metadata.{field} must be strings by name")),
+            _ => return Err(format!("metadata.{field} must be a map of strings")),
         }
     }
     new["metadata"] = metadata;

@@ -118,55 +118,55 @@ impl Metrics {
         for (name, help, kind, value) in [
             (
                 "trireme_raft_term",
-                "Raft term of this server.",
+                "Current Raft term of this server.",
                 MetricType::Gauge,
                 status.term,
             ),
             (
                 "trireme_raft_applied_index",
-                "Last log index applied here.",
+                "Index of the last Raft log entry applied on this server.",
                 MetricType::Counter,
                 status.applied_index,
             ),
             (
                 "trireme_raft_last_log_index",
-                "Last log index stored here.",
+                "Index of the last Raft log entry stored on this server.",
                 MetricType::Counter,
                 status.last_log_index,
             ),
             (
                 "trireme_store_revision",
-                "Newest revision applied here.",
+                "Latest store revision applied on this server.",
                 MetricType::Counter,
                 status.revision,
             ),
             (
                 "trireme_store_compacted_revision",
-                "Oldest readable revision.",
+                "Oldest store revision that can still be read.",
                 MetricType::Counter,
                 replica.compacted(),
             ),
             (
                 "trireme_raft_is_leader",
-                "1 on the leader.",
+                "1 if this server is the Raft leader, otherwise 0.",
                 MetricType::Gauge,
                 u64::from(status.leader == Some(status.id)),
             ),
             (
                 "trireme_raft_has_leader",
-                "1 while a leader is known.",
+                "1 if this server knows a Raft leader, otherwise 0.",
                 MetricType::Gauge,
                 u64::from(status.leader.is_some()),
             ),
             (
                 "trireme_raft_voters",
-                "Voting members.",
+                "Number of voting Raft members.",
                 MetricType::Gauge,
                 status.voters.len() as u64,
             ),
             (
                 "trireme_disk_full",
-                "1 while writes are refused for want of disk space.",
+                "1 while writes are rejected because disk space is low, otherwise 0.",
                 MetricType::Gauge,
                 u64::from(status.disk_full),
             ),
@@ -178,12 +178,12 @@ impl Metrics {
         for (name, help, value) in [
             (
                 "trireme_api_connections",
-                "Open client connections.",
+                "Number of open client connections.",
                 &self.connections,
             ),
             (
                 "apiserver_longrunning_requests",
-                "Open watches.",
+                "Number of open watches.",
                 &self.watchers,
             ),
         ] {
@@ -198,7 +198,7 @@ impl Metrics {
         let mut family = encoder.family(
             "apiserver_request_total",
             MetricType::Counter,
-            "Requests answered.",
+            "Number of completed API requests.",
         );
         for ((verb, resource, code), count) in &rows.requests {
             let labels = Labels::new()
@@ -210,7 +210,7 @@ impl Metrics {
         let mut family = encoder.family(
             "apiserver_request_duration_seconds",
             MetricType::Histogram,
-            "Time to the response's head.",
+            "Time until the response headers are sent.",
         );
         for (verb, histogram) in &rows.latency {
             histogram.write(&mut family, &Labels::new().with("verb", verb));
@@ -218,7 +218,7 @@ impl Metrics {
         let mut family = encoder.family(
             "apiserver_admission_webhook_admission_duration_seconds",
             MetricType::Histogram,
-            "Time that a webhook took, or that was waited for it.",
+            "Duration of admission webhook calls, including those that failed or timed out.",
         );
         for ((webhook, answered), histogram) in &rows.webhooks {
             let labels = Labels::new()

@@ -63,7 +63,7 @@ use crate::key::ObjectKey;
 use crate::view::{Object, View};
 
 pub(crate) use disruption::covers as budget_covers;
-pub use horizontalpodautoscaler::metric_queries as metric_questions;
+pub use horizontalpodautoscaler::metric_queries;
 
 /// What the controllers must be told about the cluster.
 #[derive(Clone, Debug)]

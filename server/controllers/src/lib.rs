@@ -30,7 +30,7 @@ pub mod scheduler;
 mod storage;
 pub mod view;
 
-pub use control::{Configuration, Controller, controllers, metric_questions};
+pub use control::{Configuration, Controller, controllers, metric_queries};
 pub use intent::{
     Absent, Action, EventKind, EventRecord, Intent, Plan, Propagation, Regarding, Subresource,
 };

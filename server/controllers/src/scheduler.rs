@@ -246,7 +246,7 @@ fn bind(pod: &Pod, node: &str) -> Intent {
     );
     Intent::new(
         SCHEDULER_NAME,
-        format!("node {node} scores best for it"),
+        format!("node {node} has the highest score for the pod"),
         Action::Bind {
             namespace: key.namespace,
             name: key.name,

@@ -195,7 +195,7 @@ pub(crate) fn is_accessible_from(volume: &PersistentVolume, node: &Node) -> bool
 /// words.
 fn fits(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Result<(), &'static str> {
     let (Some(has), Some(wants)) = (volume.spec.as_ref(), claim.spec.as_ref()) else {
-        return Err("it has no specification");
+        return Err("the volume or the claim has no spec");
     };
     if size(capacity(volume)) < size(requested(claim)) {
         return Err("requested PV is too small");
@@ -274,19 +274,19 @@ pub(crate) fn local_path_error(
     }
     let spec = claim.spec.as_ref()?;
     if spec.volume_mode.as_deref() == Some("Block") {
-        return Some("a directory is no block device");
+        return Some("local-path volumes do not support volumeMode Block");
     }
     if has_mode(claim, "ReadWriteMany") || has_mode(claim, "ReadOnlyMany") {
-        return Some("a directory of one node supports only ReadWriteOnce and ReadWriteOncePod");
+        return Some("local-path volumes support only ReadWriteOnce and ReadWriteOncePod");
     }
     if spec.selector.is_some() {
         return Some("claim.spec.selector is not supported for dynamic provisioning");
     }
     if spec.volume_attributes_class_name.is_some() {
-        return Some("a directory has no attributes for a VolumeAttributesClass to set");
+        return Some("local-path volumes do not support a VolumeAttributesClass");
     }
     if spec.data_source.is_some() || spec.data_source_ref.is_some() {
-        return Some("a directory begins empty, not with a data source");
+        return Some("local-path volumes do not support a data source");
     }
     None
 }

@@ -62,13 +62,13 @@ pub struct Transition {
 
 #[derive(Debug, thiserror::Error)]
 pub enum ViewError {
-    #[error("{kind} {key}: {source}")]
+    #[error("failed to decode {kind} {key}: {source}")]
     Malformed {
         kind: String,
         key: String,
         source: serde_json::Error,
     },
-    #[error("{kind} without a name or uid")]
+    #[error("{kind} object has no name or UID")]
     Nameless { kind: String },
 }
 

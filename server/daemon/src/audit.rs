@@ -51,14 +51,14 @@ impl Shared {
     fn record_loss(&self, lines: u64, reason: &str) {
         self.lost.fetch_add(lines, Ordering::Relaxed);
         if !self.loss_logged.swap(true, Ordering::Relaxed) {
-            tracing::error!(reason, "lines of the audit log are lost");
+            tracing::error!(reason, "dropping audit log lines");
         }
     }
 
     fn record_success(&self) {
         if self.loss_logged.swap(false, Ordering::Relaxed) {
             let lost = self.lost.load(Ordering::Relaxed);
-            tracing::info!(lost, "the audit log is written again");
+            tracing::info!(lost, "writing the audit log has resumed");
         }
     }
 }
@@ -74,10 +74,11 @@ impl AuditLog for Queue {
         let queued = &self.shared.queued_bytes;
         if queued.fetch_add(bytes, Ordering::Relaxed) + bytes > MAX_QUEUED_BYTES {
             queued.fetch_sub(bytes, Ordering::Relaxed);
-            self.shared.record_loss(1, "the disk is too slow for them");
+            self.shared
+                .record_loss(1, "the queue is full because the disk is too slow");
         } else if self.lines.send(line).is_err() {
             queued.fetch_sub(bytes, Ordering::Relaxed);
-            self.shared.record_loss(1, "their writer has ended");
+            self.shared.record_loss(1, "the writer thread has exited");
         }
     }
 
@@ -121,21 +122,24 @@ impl AuditBackend {
             None => Policy::standard(),
             Some(path) => {
                 let read = std::fs::read_to_string(path);
-                let read = read.with_context(|| format!("reading {}", path.display()))?;
+                let read = read.with_context(|| {
+                    format!("failed to read the audit policy {}", path.display())
+                })?;
                 let policy = parse(&read).with_context(|| path.display().to_string())?;
                 text = read;
                 policy
             }
         };
         let file = RotatingFile::open(&options.log, options.rotation);
-        let file = file.with_context(|| format!("opening {}", options.log.display()))?;
+        let file = file
+            .with_context(|| format!("failed to open the audit log {}", options.log.display()))?;
         let shared = Arc::new(Shared::default());
         let (sender, receiver) = channel();
         let writing = shared.clone();
         std::thread::Builder::new()
             .name("audit".to_owned())
             .spawn(move || write(file, &receiver, &writing))
-            .context("starting the audit log's thread")?;
+            .context("failed to start the audit log thread")?;
         let queue = Queue {
             lines: sender,
             shared: shared.clone(),
@@ -189,11 +193,11 @@ async fn reload_policy(
         match parse(&latest) {
             Ok(policy) => {
                 audit.set_policy(policy);
-                tracing::info!(file = %path.display(), "another audit policy holds");
+                tracing::info!(file = %path.display(), "reloaded the audit policy");
             }
             Err(error) => {
                 let (file, error) = (path.display(), format!("{error:#}"));
-                tracing::error!(%file, error, "the audit policy is wrong; the last one goes on");
+                tracing::error!(%file, error, "failed to reload the audit policy; keeping the previous one");
             }
         }
         text = latest;

@@ -13,7 +13,7 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
 
 fn read(file: &Path) -> Result<String> {
     std::fs::read_to_string(file)
-        .with_context(|| format!("--authentication-config {}", file.display()))
+        .with_context(|| format!("failed to read --authentication-config {}", file.display()))
 }
 
 /// Reads it for the first time. With one that has faults a server does not start.
@@ -21,7 +21,7 @@ pub(crate) fn load(api: &Api, file: &Path) -> Result<String> {
     let text = read(file)?;
     if let Err(errors) = api.set_authentication_config(&text) {
         let file = file.display();
-        bail!("--authentication-config {file}: {errors}");
+        bail!("invalid --authentication-config {file}: {errors}");
     }
     Ok(text)
 }
@@ -43,7 +43,10 @@ pub(crate) async fn reload_on_change(
             Ok(text) => text,
             Err(error) => {
                 if !std::mem::replace(&mut is_missing, true) {
-                    tracing::error!(error = format!("{error:#}"), "what it said before goes on");
+                    tracing::error!(
+                        error = format!("{error:#}"),
+                        "failed to reload the authentication configuration; keeping the previous one"
+                    );
                 }
                 continue;
             }
@@ -53,11 +56,13 @@ pub(crate) async fn reload_on_change(
             continue;
         }
         match api.set_authentication_config(&text) {
-            Ok(()) => tracing::info!(file = %file.display(), "others are believed anew"),
+            Ok(()) => {
+                tracing::info!(file = %file.display(), "reloaded the authentication configuration")
+            }
             Err(errors) => tracing::error!(
                 file = %file.display(),
                 errors = errors.to_string(),
-                "it has faults; what it said before goes on"
+                "the authentication configuration is invalid; keeping the previous one"
             ),
         }
         loaded = text;

@@ -11,9 +11,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use trireme_api::Api;
 use trireme_client::{Client, ListOptions};
-use trireme_controllers::{
-    MetricQuery, MetricResponse, ObjectKey, PodUsage, View, metric_questions,
-};
+use trireme_controllers::{MetricQuery, MetricResponse, ObjectKey, PodUsage, View, metric_queries};
 use trireme_model::quantity::Quantity;
 use trireme_model::{kinds, meta};
 
@@ -54,7 +52,7 @@ impl MetricsPoller {
             autoscalers.into_iter().map(|key| key.namespace).collect();
         self.next = (!namespaces.is_empty()).then(|| Instant::now() + POLL_INTERVAL);
         if !namespaces.is_empty() {
-            let (client, api, queries) = (client.clone(), api.clone(), metric_questions(view));
+            let (client, api, queries) = (client.clone(), api.clone(), metric_queries(view));
             self.running.spawn(async move {
                 let (pods, answers) =
                     tokio::join!(measure(client, namespaces), answers(api, queries));
@@ -84,7 +82,7 @@ async fn measure(client: Client, namespaces: BTreeSet<String>) -> BTreeMap<Objec
             };
             let listed = client.list(kinds::POD_METRICS, &options).await;
             listed.map(|list| list.items).unwrap_or_else(|error| {
-                tracing::warn!(%error, "what pods use is not known");
+                tracing::warn!(%error, "failed to list pod metrics");
                 Vec::new()
             })
         }

@@ -38,7 +38,7 @@ pub(crate) fn write(
     scheduled_by: &str,
     out: &mut dyn Write,
 ) -> io::Result<Header> {
-    let mut written = Err(io::Error::other("the state was not lent"));
+    let mut written = Err(io::Error::other("the replica's state is unavailable"));
     replica.with_state(&mut |view| {
         written = trireme_state::meta(view)
             .map_err(io::Error::other)

@@ -74,7 +74,7 @@ async fn bind_batch(
                 .await;
         }
         Err(error) => {
-            tracing::warn!(%error, "pods may not have been bound");
+            tracing::warn!(%error, "failed to bind pods; the outcome is unknown");
             let failures = intents.iter();
             return failures.map(|it| Failure::unknown(it, &error)).collect();
         }

@@ -66,7 +66,7 @@ impl Cluster for ClusterService {
             .map_err(|error| Status::internal(error.to_string()))?;
         if terms.is_none() && self.awaits_publication(&token) {
             return Err(Status::unavailable(
-                "the cluster has just begun and has not published its token yet; try again",
+                "the cluster is still starting and has not published its join token yet; try again",
             ));
         }
         let for_server = request.role() == join_request::Role::Server;
@@ -82,8 +82,9 @@ impl Cluster for ClusterService {
         let ca = self.credentials.ca();
         let peer_ca = &self.credentials.peer_ca;
         let sign = |ca: &CertificateAuthority, pem: &str, subject: &Subject| {
-            ca.sign(pem, subject)
-                .map_err(|error| Status::invalid_argument(format!("certificate request: {error}")))
+            ca.sign(pem, subject).map_err(|error| {
+                Status::invalid_argument(format!("invalid certificate request: {error}"))
+            })
         };
         let mut reply = JoinReply {
             ca_pem: ca.certificate_pem().to_owned(),
@@ -149,7 +150,7 @@ impl Cluster for ClusterService {
     ) -> Result<Response<AddServerReply>, Status> {
         Permission::AddServer.require(&request)?;
         let Some(server) = request.into_inner().server else {
-            return Err(Status::invalid_argument("server is missing"));
+            return Err(Status::invalid_argument("the server field is required"));
         };
         if let Some(leader) = self.other_leader()? {
             let reply = self.peers.add_server(&leader, server).await?;
@@ -196,7 +197,7 @@ impl Cluster for ClusterService {
             return Ok(Response::new(reply));
         }
         if !self.replica.status().members.contains_key(&id) {
-            return Err(Status::not_found(format!("no server has the id {id}")));
+            return Err(Status::not_found(format!("no server has the ID {id}")));
         }
         self.replica.remove(id).await.map_err(membership_status)?;
         Ok(Response::new(RemoveServerReply {
@@ -299,7 +300,7 @@ impl Cluster for ClusterService {
                     match tokio::time::timeout(STATUS_TIMEOUT, pending).await {
                         Ok(Ok(status)) => status,
                         Ok(Err(error)) => unreachable_server(*id, member, error.message()),
-                        Err(_) => unreachable_server(*id, member, "no answer"),
+                        Err(_) => unreachable_server(*id, member, "timed out"),
                     }
                 });
             servers.extend(futures_util::future::join_all(pending).await);
@@ -353,7 +354,7 @@ impl ClusterService {
             Some(address) if is_ready && !request.addresses.contains(&address) => {
                 let name = &request.name;
                 Err(Status::already_exists(format!(
-                    "a node named {name} lives at {address}; choose another --name, or end that one first"
+                    "a node named {name} is running at {address}; choose another --name, or stop that node first"
                 )))
             }
             _ => Ok(()),
@@ -381,7 +382,7 @@ impl ClusterService {
             |member| to_proto(status.id, member),
         );
         let message = if status.disk_full {
-            "the disk is full: writes are refused until space is freed"
+            "the disk is full: writes are rejected until space is freed"
         } else if status.leader.is_none() {
             "no leader is known"
         } else {

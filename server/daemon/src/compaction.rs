@@ -36,7 +36,7 @@ pub async fn run(replica: Arc<Replica>, history: Duration, shutdown: Cancellatio
             continue;
         };
         if let Err(error) = replica.propose(Command::Compact { revision }).await {
-            tracing::warn!(revision, %error, "compaction");
+            tracing::warn!(revision, %error, "failed to compact the revision history");
         }
     }
 }

@@ -91,7 +91,7 @@ pub async fn run(
         // from a stale view was refused by its precondition.
         let outcome = execute(&client, &recorder, &kinds, plan).await;
         if let Some(rejection) = outcome.rejection {
-            tracing::warn!(rejection, "writing statuses of the mesh's objects");
+            tracing::warn!(rejection, "failed to update the status of mesh objects");
             shutdown
                 .run_until_cancelled(tokio::time::sleep(REJECTION_BACKOFF))
                 .await;

@@ -232,7 +232,7 @@ impl ControlLoop {
         let transition = match self.view.update(kind, change) {
             Ok(transition) => transition,
             Err(error) => {
-                return tracing::error!(%error, "an object of the API cannot be understood");
+                return tracing::error!(%error, "failed to decode a stored object for the controllers");
             }
         };
         let (before, after) = (transition.before.as_ref(), transition.after.as_ref());

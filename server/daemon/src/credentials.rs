@@ -95,7 +95,7 @@ impl Credentials {
             .write_credential("admin", &issue_admin(&next)?)?;
         self.write_kubeconfig()?;
         self.ca_rotations.send_modify(|count| *count += 1);
-        tracing::info!("the cluster has another authority");
+        tracing::info!("rotated the cluster CA");
         Ok(())
     }
 
@@ -107,7 +107,7 @@ impl Credentials {
                 Err(error) => {
                     tracing::error!(
                         error = format!("{error:#}"),
-                        "renewing certificates; trying again"
+                        "failed to renew certificates; retrying"
                     );
                     RETRY_INTERVAL
                 }
@@ -134,7 +134,7 @@ impl Credentials {
             for (name, live) in [("server", &self.server), ("peer", &self.peer)] {
                 live.replace(&required(directory, name)?)?;
             }
-            tracing::info!("this server's certificates are renewed");
+            tracing::info!("renewed this server's certificates");
         }
         self.write_kubeconfig()?;
         let admin = load_reloadable(&self.directory, "admin")?;

@@ -15,7 +15,7 @@ use trireme_identity::Credential;
 use trireme_raft::Member;
 
 #[derive(Debug, thiserror::Error)]
-#[error("data directory: {operation} {path}: {cause}")]
+#[error("data directory: error {operation} {path}: {cause}")]
 pub struct DirectoryError {
     operation: &'static str,
     path: String,
@@ -176,7 +176,7 @@ pub(crate) mod tests {
 
     #[test]
     fn files_round_trip_with_mode_0600() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempfile::tempdir().expect("temporary directory");
         let directory = Directory::open(folder.path()).expect("opens");
         assert!(directory.read("token").expect("reads").is_none());
         directory.write("token", "secret").expect("writes");
@@ -194,19 +194,22 @@ pub(crate) mod tests {
 
     #[test]
     fn reads_identity_of_first_release() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempfile::tempdir().expect("temporary directory");
         let directory = Directory::open(folder.path()).expect("opens");
         directory
             .write("server.json", FIRST_RELEASE)
             .expect("writes");
-        let identity = directory.identity().expect("reads").expect("is there");
+        let identity = directory
+            .identity()
+            .expect("reads")
+            .expect("the identity should exist");
         assert!(identity.member && identity.bootstrap);
         assert_eq!((identity.id, &*identity.name), (1, "server-1"));
     }
 
     #[test]
     fn parse_error_names_the_identity_file() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempfile::tempdir().expect("temporary directory");
         let directory = Directory::open(folder.path()).expect("opens");
         directory.write("server.json", "{").expect("writes");
         let error = directory.identity().expect_err("broken").to_string();

@@ -16,12 +16,14 @@ use crate::secrets::root;
 fn open(data: &Path) -> Result<(Directory, Identity)> {
     if !data.join("server.json").exists() {
         bail!(
-            "{} holds no server: name its data directory with --data",
+            "{} contains no server: set --data to a server's data directory",
             data.display()
         );
     }
     let directory = Directory::open(data)?;
-    let identity = directory.identity()?.context("no identity")?;
+    let identity = directory
+        .identity()?
+        .context("server.json is missing from the data directory")?;
     Ok((directory, identity))
 }
 
@@ -35,7 +37,8 @@ pub fn survivor(data: &Path) -> Result<(Identity, Survivor)> {
         ..Owner::new(identity.id)
     };
     let store = directory.store();
-    let found = inspect(&store, &owner).with_context(|| format!("opening {}", store.display()))?;
+    let found =
+        inspect(&store, &owner).with_context(|| format!("failed to open {}", store.display()))?;
     Ok((identity, found))
 }
 
@@ -51,7 +54,7 @@ pub fn recover(data: &Path, accept_data_loss: bool) -> Result<(Identity, Survivo
     };
     let member = identity.as_member();
     let found = force_new_cluster(&store, &owner, member)
-        .with_context(|| format!("opening {}", store.display()))?;
+        .with_context(|| format!("failed to open {}", store.display()))?;
     let ca = required(&directory, "ca")?;
     let ca = CertificateAuthority::from_pem(&ca.certificate_pem, &ca.key_pem)?;
     // Its Secrets are still sealed by what came from the authority that goes now.

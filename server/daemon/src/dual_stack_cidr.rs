@@ -36,7 +36,7 @@ impl ClusterCidrs {
         let ipv6_first = is_ipv6_first(pods);
         if ipv6_first != is_ipv6_first(services) {
             bail!(
-                "--cluster-cidr {pods} and --service-cidr {services}: the same family comes first in both"
+                "--cluster-cidr {pods} and --service-cidr {services} must list the same IP family first"
             );
         }
         let split = |text: &str| match text.split_once(',') {
@@ -45,12 +45,12 @@ impl ClusterCidrs {
         };
         let ((pods, second_pods), (services, second_services)) = (split(pods), split(services));
         if second_pods.is_some() != second_services.is_some() {
-            bail!("a second family needs a second range in both --cluster-cidr and --service-cidr");
+            bail!("dual-stack requires a second CIDR in both --cluster-cidr and --service-cidr");
         }
         let second = second_pods.zip(second_services);
         let read_ipv6 = |pods: &str, services: &str| {
             let ranges = format!("{pods},{services}").parse::<Ipv6>();
-            ranges.map_err(|error| anyhow!("ranges of IPv6: {error}"))
+            ranges.map_err(|error| anyhow!("invalid IPv6 CIDRs: {error}"))
         };
         if !ipv6_first {
             let ipv6 = second.map(|(pods, services)| read_ipv6(&pods, &services));
@@ -83,12 +83,12 @@ impl ClusterCidrs {
             return Ok(());
         }
         let (rule, remedy) = match is_ipv6_first(pods) {
-            true => ("cannot change", "name these"),
-            false => ("stay the first", "name IPv6 behind them"),
+            true => ("cannot change", "specify those CIDRs"),
+            false => ("must stay primary", "append the IPv6 CIDRs to them"),
         };
         bail!(
-            "the flags name {} for pods and {} for services, but the cluster has begun with {pods} and {services}, \
-             which {rule}: {remedy}, or leave --cluster-cidr and --service-cidr out",
+            "the flags specify {} for pods and {} for services, but the cluster was created with {pods} and \
+             {services}, which {rule}: {remedy}, or omit --cluster-cidr and --service-cidr",
             self.pods,
             self.services
         )
@@ -106,7 +106,7 @@ impl ClusterCidrs {
 fn read_ipv4(text: &str) -> Result<IpRange> {
     match text.parse::<IpRange>() {
         Ok(range) if range.is_ipv6() => {
-            bail!("{text:?}: behind a range of IPv6 only one of IPv4 may follow")
+            bail!("{text:?}: only an IPv4 CIDR may follow an IPv6 CIDR")
         }
         read => read.map_err(|error| anyhow!("{text:?}: {error}")),
     }
@@ -121,7 +121,8 @@ pub(crate) fn check_address(cluster_cidr: &str, address: IpAddr, is_server: bool
         _ => return Ok(()),
     };
     bail!(
-        "--address {address}: the cluster's first family is {family} ({cluster_cidr}); name an address of that first"
+        "invalid --address {address}: the cluster's primary IP family is {family} ({cluster_cidr}); list an \
+         address of that family first"
     )
 }
 
@@ -133,7 +134,7 @@ pub(crate) fn enable_ipv6(identity: &mut Identity, ipv6: Option<Ipv6>) -> Result
     };
     if !identity.ipv6.is_empty() && identity.ipv6 != requested {
         bail!(
-            "the flags name {requested} as ranges of IPv6, but the cluster's are {} and cannot change",
+            "the flags specify the IPv6 CIDRs {requested}, but the cluster's are {} and cannot change",
             identity.ipv6
         );
     }
@@ -180,23 +181,23 @@ mod tests {
         for (pods, services, expected) in [
             ("10.42.0.0/16,fd42::/56", "10.43.0.0/16", "in both"),
             ("10.42.0.0/16", "10.43.0.0/16,fd43::/112", "in both"),
-            ("fd42::/56", "10.43.0.0/16", "the same family comes first"),
+            ("fd42::/56", "10.43.0.0/16", "the same IP family first"),
             (
                 "fd42::/56,fd44::/56",
                 "fd43::/112,10.43.0.0/16",
-                "only one of IPv4",
+                "only an IPv4 CIDR",
             ),
             (
                 "fd42::/56,10.42.0.0",
                 "fd43::/112,10.43.0.0/16",
-                "no prefix length",
+                "missing prefix length",
             ),
             ("fd42::/80", "fd43::/112", "from 16 to 64"),
             ("10.42.0.0/16,fd42::/56", "fd43::/112,10.43.0.0/16", "first"),
             (
                 "10.42.0.0/16,10.44.0.0/16",
                 "10.43.0.0/16,fd43::/112",
-                "not a range of IPv6",
+                "not an IPv6 CIDR",
             ),
             (
                 "10.42.0.0/16,fd42::/56,fd44::/56",

@@ -135,7 +135,7 @@ pub(crate) fn report_result(
     } = intent;
     match result {
         Ok(written) => {
-            tracing::debug!(controller, reason, "done");
+            tracing::debug!(controller, reason, "executed a controller action");
             if let Some(event) = event {
                 event::record(recorder, controller, event, began);
             }
@@ -144,7 +144,7 @@ pub(crate) fn report_result(
         Err(error) => {
             let conflict = error.is_conflict() || error.is_already_exists();
             if !conflict {
-                tracing::warn!(controller, reason, %error, "refused");
+                tracing::warn!(controller, reason, %error, "failed to execute a controller action");
                 if let Some(mut event) = failure_event {
                     event.message.push_str(&error.to_string());
                     event::record(recorder, controller, event, began);
@@ -165,9 +165,10 @@ async fn check_absent(client: &Client, object: &Absent, action: &Action) -> Opti
         .get(&object.kind, &object.namespace, &object.name)
         .await
     {
-        Ok(found) if object.uid.is_empty() || meta::uid(&found) == object.uid => {
-            (true, "an object that had to be gone exists".to_owned())
-        }
+        Ok(found) if object.uid.is_empty() || meta::uid(&found) == object.uid => (
+            true,
+            "an object that must be deleted first still exists".to_owned(),
+        ),
         Ok(_) => return None,
         Err(error) if error.is_not_found() => return None,
         Err(error) => (false, error.to_string()),
@@ -256,7 +257,7 @@ async fn perform(
                 first_nonempty_kind(client, watched.filter(Kind::is_namespaced), Some(name));
             if let Some(remaining) = remaining.await? {
                 return Err(Error::Request(format!(
-                    "namespace {name} still holds {remaining}"
+                    "namespace {name} still contains {remaining}"
                 )));
             }
             let stored = client
@@ -277,7 +278,9 @@ async fn perform(
             // Decided from a view, too.
             let objects = objects.iter().cloned();
             if let Some(remaining) = first_nonempty_kind(client, objects, None).await? {
-                return Err(Error::Request(format!("there are still {remaining}")));
+                return Err(Error::Request(format!(
+                    "the CRD still has {remaining} objects"
+                )));
             }
             let crd = kinds::CUSTOM_RESOURCE_DEFINITION;
             let stored = client
@@ -329,7 +332,9 @@ async fn perform(
         // Whoever has the authority has signed it before (`certify`).
         Action::SignCsr { request } => {
             let name = meta::name(request);
-            Err(Error::Request(format!("nobody has signed for {name}")))
+            Err(Error::Request(format!(
+                "no signer has processed CertificateSigningRequest {name}"
+            )))
         }
         Action::Record => Ok(None),
     }

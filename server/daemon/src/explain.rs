@@ -22,7 +22,7 @@ pub fn explain(
     });
     result.unwrap_or_else(|| {
         Err(Status::unavailable(
-            "this server has not read the cluster's objects yet; try again",
+            "this server has not loaded the cluster's objects yet; try again",
         ))
     })
 }
@@ -43,14 +43,14 @@ fn workload(mesh: &Mesh, query: &ExplainRouteRequest) -> Result<Workload, Status
         }
         other => {
             return Err(Status::invalid_argument(format!(
-                "--from {other}/{name}: say deploy/NAME or pod/NAME"
+                "invalid --from {other}/{name}: expected deploy/NAME or pod/NAME"
             )));
         }
     };
     key.and_then(|key| mesh.workload_of_pod(&key))
         .ok_or_else(|| {
             Status::not_found(format!(
-                "no pod of {} {namespace}/{name} is known",
+                "no pod found for {} {namespace}/{name}",
                 query.from_kind
             ))
         })
@@ -75,26 +75,30 @@ fn request(query: &ExplainRouteRequest) -> Result<Request, Status> {
         }
     };
     let (Some(host), Some(authority)) = (uri.host(), uri.authority()) else {
-        return Err(invalid(format!("--to {:?} names no host", query.url)));
+        return Err(invalid(format!("--to {:?} has no host", query.url)));
     };
     let path = uri.path_and_query().map_or("/", |path| path.as_str());
     let mut head = RequestHead::get(authority.as_str(), path)
-        .ok_or_else(|| invalid(format!("--to {:?} is no request", query.url)))?;
+        .ok_or_else(|| invalid(format!("--to {:?} is not a valid request URL", query.url)))?;
     head.https = https;
     if !query.method.is_empty() {
         head.method = Method::from_bytes(query.method.as_bytes())
-            .map_err(|_| invalid(format!("{:?} is no method", query.method)))?;
+            .map_err(|_| invalid(format!("{:?} is not a valid HTTP method", query.method)))?;
     }
     for header in &query.headers {
         let name = header.name.to_ascii_lowercase();
-        let value = HeaderValue::from_str(&header.value)
-            .map_err(|_| invalid(format!("header {name}: {:?} is no value", header.value)))?;
+        let value = HeaderValue::from_str(&header.value).map_err(|_| {
+            invalid(format!(
+                "header {name}: {:?} is not a valid header value",
+                header.value
+            ))
+        })?;
         if name == "host" {
             head.authority = value;
             continue;
         }
         let name = HeaderName::from_bytes(name.as_bytes())
-            .map_err(|_| invalid(format!("{:?} is no header name", header.name)))?;
+            .map_err(|_| invalid(format!("{:?} is not a valid header name", header.name)))?;
         head.headers.append(name, value);
     }
     Ok(Request {

@@ -74,7 +74,7 @@ impl Informer {
         loop {
             match self.try_next().await {
                 Ok(update) => return update,
-                Err(error) => tracing::debug!(error, "reading the controllers' objects anew"),
+                Err(error) => tracing::debug!(error, "relisting the controllers' objects"),
             }
             self.watch = None;
             self.restart_at = Instant::now() + RELIST_DELAY;
@@ -184,7 +184,9 @@ mod tests {
             match informer.next().await {
                 InformerUpdate::Listed(kind, all) if kind == *CONFIG_MAP => maps = Some(all),
                 InformerUpdate::Listed(..) => {}
-                InformerUpdate::Events(_) => panic!("events before all objects"),
+                InformerUpdate::Events(_) => {
+                    panic!("received events before the lists were complete")
+                }
             }
         }
         maps.unwrap()
@@ -210,7 +212,7 @@ mod tests {
             put(&replica, kind, "changed").await;
         }
         let InformerUpdate::Events(events) = informer.next().await else {
-            panic!("no events");
+            panic!("expected events");
         };
         assert!(events.iter().map(|(kind, _)| kind).eq(written));
         assert_eq!(informer.synced_revision(), Some(replica.revision()));

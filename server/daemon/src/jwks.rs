@@ -83,7 +83,7 @@ pub(crate) async fn run(
             let options = Default::default();
             let deleting = fetcher.client.delete(SECRET, NAMESPACE, &name, &options);
             if let Some(Err(error)) = shutdown.run_until_cancelled(deleting).await {
-                tracing::debug!(%error, "deleting keys that nobody needs");
+                tracing::debug!(%error, "failed to delete an unused JWKS Secret");
             }
         }
     }
@@ -136,7 +136,8 @@ impl JwksFetcher {
         let mut backoff = MIN_FETCH_INTERVAL;
         loop {
             let outcome = tokio::time::timeout(timeout, self.fetch(&url)).await;
-            let outcome = outcome.unwrap_or_else(|_| Err(format!("no answer within {timeout:?}")));
+            let outcome =
+                outcome.unwrap_or_else(|_| Err(format!("no response within {timeout:?}")));
             let mut remaining = outcome.as_ref().map_or(backoff, |(_, max_age)| *max_age);
             backoff = if outcome.is_ok() {
                 MIN_FETCH_INTERVAL
@@ -154,7 +155,7 @@ impl JwksFetcher {
                 if before.as_ref() != Some(&kept)
                     && let Err(error) = self.write(&name, &kept, before.is_some()).await
                 {
-                    tracing::warn!(url, %error, "an issuer's keys cannot be kept");
+                    tracing::warn!(url, %error, "failed to store an issuer's JWKS");
                     remaining = MIN_FETCH_INTERVAL;
                 }
             }
@@ -174,26 +175,26 @@ impl JwksFetcher {
         if jwks::is_discovery(url) {
             let jwks_uri = found["jwks_uri"]
                 .as_str()
-                .ok_or("the answer has no jwks_uri")?
+                .ok_or("the discovery document has no jwks_uri")?
                 .to_owned();
             if url.starts_with("https:") && !jwks_uri.starts_with("https:") {
-                return Err("its jwks_uri is not https".to_owned());
+                return Err("the discovery document's jwks_uri is not https".to_owned());
             }
             (found, max_age) = self
                 .api
                 .fetch_document(&jwks_uri)
                 .await
-                .map_err(|error| format!("its jwks_uri: {error}"))?;
+                .map_err(|error| format!("failed to fetch jwks_uri: {error}"))?;
         }
         if !jwks::is_usable(&found) {
-            return Err("the answer is no JSON Web Key Set with a key".to_owned());
+            return Err("the response is not a JSON Web Key Set with a usable key".to_owned());
         }
         let mut all = found["keys"].as_array().cloned().unwrap_or_default();
         // Some shuffle them, which would make new listeners each time.
         all.sort_by_cached_key(Value::to_string);
         let set = json!({"keys": all}).to_string();
         if set.len() > MAX_JWKS_BYTES {
-            return Err(format!("the keys have more than {MAX_JWKS_BYTES} bytes"));
+            return Err(format!("the key set exceeds {MAX_JWKS_BYTES} bytes"));
         }
         Ok((
             set,

@@ -42,7 +42,7 @@ pub async fn run_informer(
     loop {
         tokio::select! {
             error = list_and_watch(&replica, &api, &source, &conditions, is_relist) => {
-                tracing::debug!(error, "reading the mesh's objects anew");
+                tracing::debug!(error, "relisting the mesh's objects");
             }
             () = shutdown.cancelled() => return,
         }
@@ -170,14 +170,14 @@ fn is_watched(kind: &Kind, key: &str) -> bool {
 pub fn admit(source: MeshSource) -> Admit {
     Arc::new(move |extensions: &Extensions, node: &Node| {
         let identity = extensions.get::<Identity>().ok_or_else(|| {
-            Status::unauthenticated("a service account token or client certificate is needed")
+            Status::unauthenticated("a service account token or client certificate is required")
         })?;
         if extensions
             .get::<MeshToken>()
             .is_some_and(|it| !it.is_valid())
         {
             return Err(Status::unauthenticated(
-                "the token of this stream has ended, or its pod or account is gone",
+                "the token of this stream has expired, or its pod or service account was deleted",
             ));
         }
         check(identity, node, |key| {
@@ -203,12 +203,14 @@ fn check(
     }
     let denied = |reason: String| {
         Err(Status::permission_denied(format!(
-            "node {:?} is not {:?}: {reason}",
+            "node {:?} does not belong to user {:?}: {reason}",
             node.id, identity.user
         )))
     };
     let Some((namespace, account)) = identity.service_account() else {
-        return denied("configuration is for service accounts of workloads".to_owned());
+        return denied(
+            "only the service accounts of workloads may request mesh configuration".to_owned(),
+        );
     };
     let id: NodeId = node
         .id
@@ -217,13 +219,13 @@ fn check(
     let metadata = trireme_xds::node::metadata(node);
     let claimed = |claimed: &str, actual: &str| claimed.is_empty() || claimed == actual;
     if id.namespace != namespace || !claimed(&metadata.namespace, namespace) {
-        return denied(format!("the token is of namespace {namespace:?}"));
+        return denied(format!("the token belongs to namespace {namespace:?}"));
     }
     if !claimed(&metadata.service_account, account) {
-        return denied(format!("the token is of service account {account:?}"));
+        return denied(format!("the token belongs to service account {account:?}"));
     }
     if !claimed(&metadata.name, &id.pod) {
-        return denied("its metadata names another pod".to_owned());
+        return denied("the node metadata names another pod".to_owned());
     }
     let bound = identity.extra.get(POD_NAME).and_then(|names| names.first());
     if let Some(pod) = bound {
@@ -234,7 +236,7 @@ fn check(
     }
     match account_of(&ObjectKey::new(id.namespace, id.pod)) {
         Some(pod_account) if pod_account != account => {
-            denied(format!("that pod is of service account {pod_account:?}"))
+            denied(format!("that pod uses service account {pod_account:?}"))
         }
         _ => Ok(()),
     }
@@ -274,7 +276,7 @@ mod tests {
         let denied = authorize(&bound("reviews-1"), &node("reviews-2", "shop"));
         assert!(denied.is_err_and(|reason| reason.contains("bound to pod \"reviews-1\"")));
         let denied = authorize(&bound("reviews-1"), &node("reviews-1", "bank"));
-        assert!(denied.is_err_and(|reason| reason.contains("of namespace \"shop\"")));
+        assert!(denied.is_err_and(|reason| reason.contains("to namespace \"shop\"")));
         let mut other = node("reviews-1", "shop");
         other.metadata = Some(
             NodeMetadata {
@@ -284,7 +286,7 @@ mod tests {
             .to_struct(),
         );
         let denied = authorize(&bound("reviews-1"), &other);
-        assert!(denied.is_err_and(|reason| reason.contains("of service account \"reviews\"")));
+        assert!(denied.is_err_and(|reason| reason.contains("to service account \"reviews\"")));
         other.metadata = Some(
             NodeMetadata {
                 name: "ledger-1".into(),

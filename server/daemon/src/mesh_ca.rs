@@ -46,7 +46,7 @@ pub(crate) async fn run(client: Client, replica: Arc<Replica>, shutdown: Cancell
                     Err(error) => {
                         let error = format!("{error:#}");
                         if error != last_error {
-                            tracing::warn!(error, "the mesh's authority");
+                            tracing::warn!(error, "failed to reconcile the mesh CA");
                             last_error = error;
                         }
                     }
@@ -73,7 +73,7 @@ async fn initialize(client: &Client, replica: &Replica) -> Result<bool> {
         .await;
     let existing = match existing {
         Err(error) if error.is_not_found() => None,
-        existing => Some(existing.context("reading it")?),
+        existing => Some(existing.context("failed to read the CA Secret")?),
     };
     let Some(secret) = existing else {
         if stored(replica, kinds::SECRET, PLUG_IN_CA_SECRET)
@@ -83,7 +83,7 @@ async fn initialize(client: &Client, replica: &Replica) -> Result<bool> {
             return Ok(true);
         }
         let mesh = client.get(kinds::NAMESPACE, "", NAMESPACE).await;
-        let mesh = mesh.context("reading its namespace")?;
+        let mesh = mesh.context("failed to read the CA's namespace")?;
         let ca = CertificateAuthority::generate("cluster.local")?;
         let mut secret = json!({
             "apiVersion": "v1", "kind": "Secret", "type": "istio.io/ca-root",
@@ -95,7 +95,7 @@ async fn initialize(client: &Client, replica: &Replica) -> Result<bool> {
             secret["metadata"]["annotations"] = json!({ CA_IN_USE_ANNOTATION: "true" });
         }
         let created = client.create(kinds::SECRET, NAMESPACE, &secret).await;
-        created.context("making it")?;
+        created.context("failed to create the CA Secret")?;
         return Ok(new);
     };
     activate(client, secret).await
@@ -119,7 +119,7 @@ async fn reconcile(client: &Client, replica: &Replica) -> Result<()> {
         client
             .update(kinds::SECRET, &next)
             .await
-            .context("rotating it")?;
+            .context("failed to update the CA Secret for rotation")?;
     }
     Ok(())
 }
@@ -144,7 +144,7 @@ async fn activate(client: &Client, secret: Value) -> Result<bool> {
         let mut secret = secret;
         secret["metadata"]["annotations"][CA_IN_USE_ANNOTATION] = "true".into();
         let updated = client.update(kinds::SECRET, &secret).await;
-        updated.context("taking it into use")?;
+        updated.context("failed to activate the CA")?;
         return Ok(true);
     }
     Ok(false)

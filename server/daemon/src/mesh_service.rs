@@ -50,7 +50,7 @@ impl Mesh for MeshService {
                 match tokio::time::timeout(STATUS_TIMEOUT, pending).await {
                     Ok(Ok(reply)) => reply,
                     Ok(Err(error)) => failed(format!("unreachable: {}", error.message())),
-                    Err(_) => failed("unreachable: no answer".to_owned()),
+                    Err(_) => failed("unreachable: timed out".to_owned()),
                 }
             });
             for other in futures_util::future::join_all(pending).await {

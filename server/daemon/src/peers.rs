@@ -30,11 +30,9 @@ impl Peers {
             .server_status()
             .await
             .map_err(|error| Status::unavailable(error.to_string()))?;
-        reply
-            .servers
-            .into_iter()
-            .next()
-            .ok_or_else(|| Status::internal(format!("{address} answered without its status")))
+        reply.servers.into_iter().next().ok_or_else(|| {
+            Status::internal(format!("the response of {address} contains no status"))
+        })
     }
 
     /// The workloads that are connected to the server at `address`.

@@ -29,13 +29,13 @@ pub async fn renew(
         })?;
     if validity.is_expired(SystemTime::now()) && !node_exists(replica, name).await? {
         return Err(Status::permission_denied(format!(
-            "the certificate has ended, and there is no Node {name:?} any more: empty the data directory, and join again with \
-             a token"
+            "the certificate has expired and Node {name:?} no longer exists: empty the data directory, and join \
+             again with a token"
         )));
     }
-    tracing::info!(name, "a node's certificate is renewed");
+    tracing::info!(name, "renewed a node's certificate");
     ca.sign(&proof.request_pem, &subject)
-        .map_err(|error| Status::invalid_argument(format!("certificate request: {error}")))
+        .map_err(|error| Status::invalid_argument(format!("invalid certificate request: {error}")))
 }
 
 async fn node_exists(replica: &Replica, name: &str) -> Result<bool, Status> {
@@ -56,6 +56,9 @@ pub fn node(replica: &Replica, name: &str) -> Result<Option<Value>, Status> {
         .kvs
         .first()
         .map(|kv| serde_json::from_slice(&kv.value));
-    node.transpose()
-        .map_err(|error| Status::internal(format!("Node {name:?} is not JSON: {error}")))
+    node.transpose().map_err(|error| {
+        Status::internal(format!(
+            "the stored Node {name:?} is not valid JSON: {error}"
+        ))
+    })
 }

@@ -35,7 +35,7 @@ pub async fn open(
         member: identity.member,
     })
     .await
-    .with_context(|| format!("opening {}", credentials.directory.store().display()))?;
+    .with_context(|| format!("failed to open {}", credentials.directory.store().display()))?;
     let tls = Arc::new(peer_tls(credentials.peer.clone(), ca_pem)?);
     let server = tokio::spawn(serve_listener(
         replica.service(),

@@ -134,7 +134,7 @@ pub async fn run(
     }
     if enable_ipv6(&mut identity, cidrs.ipv6)? {
         directory.write_identity(&identity)?;
-        tracing::info!(ranges = identity.ipv6, "the cluster has IPv6 from now on");
+        tracing::info!(ranges = identity.ipv6, "enabled IPv6 for the cluster");
     }
     let moved = relocate(&mut identity, &options)?;
     let credentials =
@@ -279,7 +279,7 @@ pub async fn run(
         // A replica whose store has failed must not go on; whoever supervises starts it again.
         failure = replica.failed() => Some(format!("the store has failed: {failure}")),
         () = wait_until_removed(&identity, &replica, &client_tls) => Some(format!(
-            "server {} (id {}) was taken out of the cluster; to enter it again, empty {} and start with --join",
+            "server {} (id {}) was removed from the cluster; to rejoin, empty {} and start with --join",
             identity.name,
             identity.id,
             options.data.display()
@@ -330,7 +330,7 @@ async fn load_or_create_identity(
     let address = |port| {
         let host = options
             .address
-            .context("the server's address is not known")?;
+            .context("the server's address is not set; use --address")?;
         anyhow::Ok(SocketAddr::new(host, port).to_string())
     };
     let fresh = Identity {
@@ -362,7 +362,7 @@ async fn load_or_create_identity(
                 match join(directory, fresh.clone(), servers, token).await {
                     Ok(identity) => return Ok(identity),
                     Err(error) if error.is_transient() => {
-                        tracing::warn!(%error, "not joined yet");
+                        tracing::warn!(%error, "failed to join the cluster; retrying");
                     }
                     Err(error) => return Err(error.into()),
                 }
@@ -370,7 +370,8 @@ async fn load_or_create_identity(
             }
         }
         Start::Resume => bail!(
-            "{} holds no server yet: begin a cluster with --bootstrap, or enter one with --join HOST:PORT --token TOKEN",
+            "{} contains no server yet: create a cluster with --bootstrap, or join one with --join HOST:PORT \
+             --token TOKEN",
             options.data.display()
         ),
     }
@@ -434,7 +435,9 @@ async fn become_member(
             }
         };
         if tokio::time::timeout(LEADER_TIMEOUT, begun).await.is_err() {
-            tracing::warn!("the cluster begins at an older release's level, and rises later");
+            tracing::warn!(
+                "timed out setting the initial cluster version; the cluster starts at an older version and is upgraded later"
+            );
         }
     } else {
         // One that has moved may be the only server there is.
@@ -455,7 +458,7 @@ async fn become_member(
             };
             match client.add_server(server).await {
                 Ok(_) => break,
-                Err(error) => tracing::warn!(%error, "not a member yet"),
+                Err(error) => tracing::warn!(%error, "failed to become a Raft member; retrying"),
             }
             sleep_with_backoff(&mut backoff, shutdown).await?;
         }
@@ -537,7 +540,7 @@ async fn run_leader_tasks(
     let client = match Client::fixed(ClientConfig::new(vec![own], tls, "trireme")) {
         Ok(client) => client,
         Err(error) => {
-            tracing::error!(%error, "the leader's own client");
+            tracing::error!(%error, "failed to create the leader's API client");
             return;
         }
     };
@@ -545,7 +548,9 @@ async fn run_leader_tasks(
     loop {
         match api.ensure_bootstrap().await {
             Ok(()) => break,
-            Err(error) => tracing::warn!(%error, "the first objects are not written yet"),
+            Err(error) => {
+                tracing::warn!(%error, "failed to create the bootstrap objects; retrying")
+            }
         }
         if sleep_with_backoff(&mut backoff, &stop).await.is_err() {
             return;
@@ -604,7 +609,9 @@ async fn publish_initial_token(
         _ => return,
     };
     let Ok(token) = token else {
-        tracing::error!("DIR/token is damaged; nobody can join with it");
+        tracing::error!(
+            "the token file in the data directory is corrupt; no machine can join with it"
+        );
         return;
     };
     let name = token::first_name(&token, restored);
@@ -622,14 +629,14 @@ async fn publish_initial_token(
         match created {
             Ok(_) => break,
             Err(error) if error.is_already_exists() => break,
-            Err(error) => tracing::warn!(%error, "publishing the join token"),
+            Err(error) => tracing::warn!(%error, "failed to publish the join token; retrying"),
         }
         if sleep_with_backoff(&mut backoff, &stop).await.is_err() {
             return;
         }
     }
     if let Err(error) = directory.write(TOKEN_PUBLISHED, "") {
-        tracing::warn!(%error, "noting that the token was published");
+        tracing::warn!(%error, "failed to record that the join token was published");
     }
 }
 
@@ -665,9 +672,9 @@ async fn transfer_leadership(replica: &Replica) {
         .max_by_key(|id| status.matched.get(id).copied().unwrap_or(0));
     let Some(to) = best.copied() else { return };
     match tokio::time::timeout(LEADER_TRANSFER_TIMEOUT, replica.transfer_leader(to)).await {
-        Ok(Ok(())) => tracing::info!(to, "leadership handed over"),
-        Ok(Err(error)) => tracing::warn!(%error, "leadership was not handed over"),
-        Err(_) => tracing::warn!("leadership was not handed over in time"),
+        Ok(Ok(())) => tracing::info!(to, "transferred leadership"),
+        Ok(Err(error)) => tracing::warn!(%error, "failed to transfer leadership"),
+        Err(_) => tracing::warn!("timed out transferring leadership"),
     }
 }
 
@@ -689,9 +696,12 @@ fn node_tls(mut tls: rustls::ClientConfig) -> rustls::ClientConfig {
 }
 
 async fn bind(address: SocketAddr) -> Result<TcpListener> {
-    TcpListener::bind(address)
-        .await
-        .with_context(|| format!("listening at port {} (is it in use?)", address.port()))
+    TcpListener::bind(address).await.with_context(|| {
+        format!(
+            "failed to listen on port {} (is it in use?)",
+            address.port()
+        )
+    })
 }
 
 fn port_of(address: &str) -> Result<u16> {
@@ -706,6 +716,6 @@ async fn sleep_with_backoff(backoff: &mut Duration, shutdown: &CancellationToken
     *backoff = (now * 2).min(MAX_BACKOFF);
     tokio::select! {
         () = tokio::time::sleep(now) => Ok(()),
-        () = shutdown.cancelled() => bail!("stopped before it was part of a cluster"),
+        () = shutdown.cancelled() => bail!("stopped before joining the cluster"),
     }
 }

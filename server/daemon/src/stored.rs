@@ -46,7 +46,7 @@ pub fn object(kv: &KeyValue) -> Option<Value> {
     let mut value: Value = meta::read_unmanaged(&kv.value)
         .inspect_err(|error| {
             let key = String::from_utf8_lossy(&kv.key);
-            tracing::error!(%key, %error, "a stored object is not JSON");
+            tracing::error!(%key, %error, "failed to parse a stored object as JSON");
         })
         .ok()?;
     meta::set_resource_version(&mut value, &kv.mod_revision.to_string());

@@ -54,10 +54,10 @@ pub enum TokenRejection {
         "this cluster does not know the token (revoked, or of another cluster); `trireme token` on a server prints a valid one"
     )]
     Unknown,
-    #[error("the token ended at {0}; `trireme token create` on a server makes another")]
+    #[error("the token expired at {0}; create a new one with `trireme token create` on a server")]
     Expired(Timestamp),
     #[error(
-        "the token is for nodes, and this is a server; `trireme token create --for server` makes one"
+        "the token is for nodes, but this is a server; create a server token with `trireme token create --for server`"
     )]
     NodesOnly,
 }

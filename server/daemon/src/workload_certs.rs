@@ -6,7 +6,7 @@ use trireme_xds_server::mesh::CertificateOrder;
 /// A certificate, and a new key unless the workload has its own; both in PEM.
 pub(crate) fn issue(order: &CertificateOrder) -> Option<(Vec<u8>, Vec<u8>)> {
     let result = try_issue(order).inspect_err(|error| {
-        tracing::error!(%error, identity = order.identity, "a workload gets no certificate");
+        tracing::error!(%error, identity = order.identity, "failed to issue a workload certificate");
     });
     result.ok()
 }
@@ -59,7 +59,7 @@ mod tests {
         assert_eq!(issue(&order), None);
         order.csr = Some(certificate_request().unwrap().1);
         let (chain, key) = issue(&order).unwrap();
-        assert!(key.is_empty(), "who has a key is sent none");
+        assert!(key.is_empty(), "no key should be returned for a CSR");
         let chain = certificates(std::str::from_utf8(&chain).unwrap()).unwrap();
         let (_, leaf) = x509_parser::parse_x509_certificate(&chain[0]).unwrap();
         assert_eq!(leaf.subject().to_string(), "");

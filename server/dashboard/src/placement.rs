@@ -5,7 +5,7 @@ use trireme_client::ListOptions;
 use trireme_controllers::scheduler::{self, Explanation};
 use trireme_controllers::{Change, ObjectKey, View};
 use trireme_model::kinds::{CONFIG_MAP, POD};
-use trireme_model::scheduler;
+use trireme_model::scheduler as scheduler_config;
 use trireme_model::status::Status;
 
 use crate::Dashboard;
@@ -36,8 +36,8 @@ pub async fn explain(
     match client
         .get(
             CONFIG_MAP,
-            scheduler::CONFIG_NAMESPACE,
-            scheduler::CONFIG_MAP,
+            scheduler_config::CONFIG_NAMESPACE,
+            scheduler_config::CONFIG_MAP,
         )
         .await
     {

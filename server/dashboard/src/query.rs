@@ -60,7 +60,7 @@ impl Query {
     fn allow_only(&self, known: &[&str]) -> Result<(), Status> {
         for (name, value) in &self.0 {
             let problem = if !known.contains(&name.as_str()) {
-                format!("is none of {}", known.join(", "))
+                format!("is not one of {}", known.join(", "))
             } else if value.len() > MAX_TEXT_BYTES {
                 format!("is longer than {MAX_TEXT_BYTES} bytes")
             } else {
@@ -216,7 +216,7 @@ pub async fn handle(
             );
             if !traces::is_id(query.text("id")) {
                 return Err(Status::bad_request(
-                    "a trace's id is at most 32 hexadecimal digits",
+                    "a trace ID must be at most 32 hexadecimal digits",
                 ));
             }
             json(spans(dashboard, api, user, &query).await)

@@ -62,7 +62,8 @@ impl Servers {
     /// A client of this server, with a server's rights.
     pub fn local_client(&self) -> Result<Client, Status> {
         let own = self.replica.member(self.replica.status().id);
-        let own = own.ok_or_else(|| Status::unavailable("this server is no member yet"))?;
+        let own = own
+            .ok_or_else(|| Status::unavailable("this server is not a member of the cluster yet"))?;
         self.client(&own.api_address).map_err(unavailable)
     }
 
@@ -74,9 +75,11 @@ impl Servers {
         let client = self.client(address).map_err(|error| error.to_string())?;
         match tokio::time::timeout(PART_TIMEOUT, client.page(path)).await {
             Ok(Ok(json)) => serde_json::from_slice(&json).map_err(|error| error.to_string()),
-            Ok(Err(error)) if error.is_not_found() => Err("it is of an older release".to_owned()),
+            Ok(Err(error)) if error.is_not_found() => {
+                Err("the server runs an older release".to_owned())
+            }
             Ok(Err(error)) => Err(error.to_string()),
-            Err(_) => Err("no answer".to_owned()),
+            Err(_) => Err("timed out".to_owned()),
         }
     }
 

@@ -64,7 +64,7 @@ impl Reports {
         let id = id.map_err(|error| Status::invalid_argument(error.to_string()))?;
         let slot = self.streams.clone().try_acquire_owned().map_err(|_| {
             Status::resource_exhausted(format!(
-                "{MAX_STREAMS} proxies report to this server already"
+                "too many proxies are reporting to this server (limit {MAX_STREAMS})"
             ))
         })?;
         let name = trireme_xds::node::metadata(&node).workload_name;
@@ -159,7 +159,10 @@ impl tower_service::Service<http::Request<Body>> for Reports {
         let method = Method(self.clone());
         Box::pin(async move {
             if request.uri().path() != PATH {
-                return Ok(Status::unimplemented(format!("there is only {PATH}")).into_http());
+                return Ok(
+                    Status::unimplemented(format!("unknown method; only {PATH} is served"))
+                        .into_http(),
+                );
             }
             let codec = tonic_prost::ProstCodec::<ReportSubscription, Report>::default();
             let mut grpc = Grpc::new(codec).max_decoding_message_size(MAX_REPORT_BYTES);

@@ -109,7 +109,7 @@ impl Taps {
         let own = self.open.keys().filter(|it| it.user == tap.user).count();
         if (own >= MAX_TAPS_PER_USER || self.count() >= MAX_TAPS) && !self.open.contains_key(&tap) {
             let message = format!(
-                "{} taps are open, {own} of them yours; end one",
+                "too many open taps ({}, of which {own} are yours); close one",
                 self.count()
             );
             return Err(Status::too_many_requests(message, QUERY_TTL_SECONDS as u32));

@@ -88,7 +88,7 @@ impl Window {
             && !self.subscriptions.contains_key(namespace)
         {
             let message =
-                format!("the traffic of {MAX_SUBSCRIPTIONS} namespaces is looked at already");
+                format!("too many namespaces are being observed (limit {MAX_SUBSCRIPTIONS})");
             return Err(Status::too_many_requests(message, QUERY_TTL_SECONDS as u32));
         }
         let since_s = self

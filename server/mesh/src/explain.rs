@@ -116,7 +116,7 @@ pub fn route(mesh: &Mesh, workload: &Workload, request: &Request) -> Explanation
                 return explanation.with_outcome(denial);
             }
             let names: Vec<&str> = clusters.iter().map(|(_, name)| name.as_str()).collect();
-            let outcome = format!("passed on as TCP to {}", names.join(" or "));
+            let outcome = format!("forwarded as TCP to {}", names.join(" or "));
             explanation.with_outcome(outcome)
         }
         entry::Entry::Unhandled(outcome) => explanation.with_outcome(outcome),
@@ -136,12 +136,15 @@ fn through_routes(
         .first()
         .and_then(|it| trireme_xds::unpack(&it.body).ok());
     let Some(message) = message else {
-        return explanation.with_outcome(format!("the proxy has no routes {name}: 404"));
+        return explanation
+            .with_outcome(format!("404: the proxy has no route configuration {name}"));
     };
     let configuration = match parse::routes(&message) {
         Ok(configuration) => Arc::new(configuration),
         Err(error) => {
-            return explanation.with_outcome(format!("the proxy refuses routes {name}: {error}"));
+            return explanation.with_outcome(format!(
+                "the proxy rejects route configuration {name}: {error}"
+            ));
         }
     };
     let mut check = access::AccessCheck::new(mesh, workload, request);
@@ -170,11 +173,12 @@ fn through_routes(
             return explanation.with_outcome("404: no route of the virtual host matches");
         }
         Lookup::NoVirtualHost => {
-            return explanation.with_outcome("404: no virtual host has this authority");
+            return explanation.with_outcome("404: no virtual host matches the authority");
         }
     };
     let Some(envoy) = envoy_route(&message, &matched) else {
-        return explanation.with_outcome("the route is not in the configuration any more");
+        return explanation
+            .with_outcome("the matched route was not found in the generated configuration");
     };
     let object = matched.origin().map(|it| it.path().to_owned());
     let object = object.as_deref();
@@ -192,11 +196,11 @@ fn through_routes(
             explanation.with_outcome(outcome)
         }
         Some(pb::route::Action::DirectResponse(response)) => {
-            let outcome = format!("answered {} by the proxy itself", response.status);
+            let outcome = format!("direct response {} from the proxy", response.status);
             explanation.with_outcome(outcome)
         }
         Some(pb::route::Action::Redirect(_)) => explanation.with_outcome("redirected"),
-        _ => explanation.with_outcome("404: the route leads nowhere"),
+        _ => explanation.with_outcome("404: the route has no destination"),
     }
 }
 

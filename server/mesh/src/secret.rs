@@ -85,10 +85,10 @@ pub fn secrets(
     let certificates = certificates.into_iter().filter_map(|key| {
         let name = gateway::secret_name(key);
         let is_sent = names.contains(&name) && (can_be_gateway || (requester.may_read)(key));
-        let certificates = view.certificate(key).filter(|_| is_sent)?;
+        let credential = view.certificate(key).filter(|_| is_sent)?;
         let secret = tls::Secret {
             name: name.clone(),
-            r#type: Some(tls::secret::Type::TlsCertificate(certificate(certificates))),
+            r#type: Some(tls::secret::Type::TlsCertificate(certificate(credential))),
         };
         Some(Resource::new(name, &secret))
     });

@@ -22,7 +22,7 @@ fn assert_findings(yaml: &str, expected: &[&str]) {
     for text in expected {
         assert!(
             messages.iter().any(|it| it.contains(text)),
-            "{text:?} is not in {messages:#?}"
+            "expected {text:?} in {messages:#?}"
         );
     }
     assert_eq!(messages.len(), expected.len(), "{messages:#?}");
@@ -70,7 +70,7 @@ spec: {hosts: [ghost], http: [{route: [{destination: {host: ratings}}]}]}";
             "[IST0101] Referenced host not found: \"nobody.default.svc.cluster.local\"",
             "[IST0101] Referenced host+subset in destinationrule not found: \"reviews.default.svc.cluster.local+v9\"",
             "[IST0101] Referenced host:port not found: \"reviews.default.svc.cluster.local:1\"",
-            "[IST0112] Destination \"plain.other.svc.cluster.local\" has several ports (8000, 9000, 3306)",
+            "[IST0112] Destination \"plain.other.svc.cluster.local\" has multiple ports (8000, 9000, 3306)",
             "[IST0101] Referenced VirtualService not found: \"default/gone\"",
             "VirtualService default/b: [IST0101] Referenced host not found: \"ghost.default.svc.cluster.local\"",
         ],
@@ -102,11 +102,11 @@ spec: {workloadSelector: {labels: {app: nobody}}, egress: [{hosts: [other/missin
     assert_findings(
         yaml,
         &[
-            "[IST0174] No service of the mesh has the host nobody.default.svc.cluster.local",
-            "[IST0173] Subset v9 selects no pod",
-            "TLS mode ISTIO_MUTUAL towards reviews.default.svc.cluster.local",
+            "[IST0174] Host nobody.default.svc.cluster.local does not match any service in the mesh",
+            "[IST0173] Subset v9 selects no pods",
+            "Traffic to reviews.default.svc.cluster.local is plaintext because TLS mode ISTIO_MUTUAL",
             "Gateway default/g: [IST0127] No pod has the labels app=nobody",
-            "[IST0132] Gateway default/g has none of the hosts b.example.com",
+            "[IST0132] Gateway default/g does not declare the hosts b.example.com",
             "Sidecar default/s: [IST0127] No pod has the labels app=nobody",
             "[IST0101] Referenced host in Sidecar not found: \"other/missing.example.com\"",
         ],
@@ -148,13 +148,15 @@ spec: {}";
     assert_findings(
         yaml,
         &[
-            "VirtualService default/a: [IST0109] VirtualServices default/a, default/b have the same host",
-            "VirtualService default/b: [IST0109] VirtualServices default/a, default/b have the same host",
+            "VirtualService default/a: [IST0109] VirtualServices default/a, default/b define the same host",
+            "VirtualService default/b: [IST0109] VirtualServices default/a, default/b define the same host",
             "VirtualService default/b: Host reviews.default.svc.cluster.local is routed by the older VirtualService default/a",
-            "[IST0131] Match #0 of route #1 is never used: route #0 has the same",
-            "[IST0130] Route #3 (late) is never reached: route #2 before it takes every request",
-            "DestinationRule default/b: Subset v1 of host reviews.default.svc.cluster.local is that of the older DestinationRule default/a",
-            "DestinationRule default/b: Host reviews.default.svc.cluster.local has the traffic policy of the older DestinationRule default/a",
+            "[IST0131] Match #0 of route #1 is never used: route #0 has an identical match",
+            "[IST0130] Route #3 (late) is unreachable: the earlier route #2 matches all requests",
+            "DestinationRule default/b: Subset v1 of host reviews.default.svc.cluster.local is already defined by \
+             the older DestinationRule default/a",
+            "DestinationRule default/b: Host reviews.default.svc.cluster.local uses the traffic policy of the \
+             older DestinationRule default/a",
             "Sidecar default/a: [IST0111]",
             "Sidecar default/b: [IST0111]",
         ],
@@ -179,8 +181,9 @@ spec: {selector: {istio: ingressgateway}, servers: [{port: {number: 443, name: h
     assert_findings(
         yaml,
         &[
-            "Gateway default/b: [IST0145] Hosts a.example.com on port 443 are those of the older Gateway default/a",
-            "Gateway default/b: [IST0145] Port 443 is HTTPS by the older Gateway default/a",
+            "Gateway default/b: [IST0145] Hosts a.example.com on port 443 are already claimed by the older Gateway \
+             default/a",
+            "Gateway default/b: [IST0145] Port 443 is already used for HTTPS by the older Gateway default/a",
             "Gateway default/a: [IST0101] Referenced credentialName not found: \"istio-system/lost\"",
         ],
     );
@@ -188,8 +191,8 @@ spec: {selector: {istio: ingressgateway}, servers: [{port: {number: 443, name: h
 
 #[test]
 fn condition_is_written_once_and_cleared_when_fixed() {
-    let now: Timestamp = "2026-02-01T00:00:00Z".parse().expect("a time");
-    let later: Timestamp = "2026-02-02T00:00:00Z".parse().expect("a time");
+    let now: Timestamp = "2026-02-01T00:00:00Z".parse().expect("valid timestamp");
+    let later: Timestamp = "2026-02-02T00:00:00Z".parse().expect("valid timestamp");
     let mut mesh = mesh(BASE);
     let mut object = documents("kind: VirtualService\nmetadata: {name: a, uid: u1, resourceVersion: '7'}\nspec: {hosts: [reviews], http: [{route: [{destination: {host: ghost}}]}]}").remove(0);
     apply(&mut mesh, &object);
@@ -222,16 +225,16 @@ fn condition_is_written_once_and_cleared_when_fixed() {
     assert_eq!(
         trireme_model::schema::check(first[0].kind, &mut written, strict),
         Ok(Vec::new()),
-        "a status is written as the API has it"
+        "the status should conform to the API schema"
     );
     assert!(
         apply(&mut mesh, &object).is_empty(),
-        "a status changes no configuration"
+        "a status update should not invalidate configuration"
     );
     assert_eq!(
         pending_updates(&mesh, later),
         [],
-        "nothing more is to be said"
+        "no further status update should be needed"
     );
 
     let ghost = documents("kind: Service\nmetadata: {name: ghost}\nspec: {clusterIP: 10.96.9.9, selector: {app: ghost}, ports: [{name: http, port: 9080}]}").remove(0);
@@ -257,21 +260,24 @@ fn condition_is_written_once_and_cleared_when_fixed() {
 
 #[test]
 fn ingress_status_reports_gateway_addresses() {
-    let now: Timestamp = "2026-02-01T00:00:00Z".parse().expect("a time");
+    let now: Timestamp = "2026-02-01T00:00:00Z".parse().expect("valid timestamp");
     let mut mesh = mesh(BASE);
     let mut ingress = documents("kind: Ingress\nmetadata: {name: a, uid: u1, resourceVersion: '7'}\nspec: {defaultBackend: {service: {name: reviews, port: {number: 9080}}}}").remove(0);
     apply(&mut mesh, &ingress);
-    assert!(plan(&mesh, now).is_empty(), "there is no address yet");
+    assert!(
+        plan(&mesh, now).is_empty(),
+        "no update is expected before the gateway has an address"
+    );
 
     let mut service = documents(BASE)
         .into_iter()
         .find(|it| it["metadata"]["name"] == "istio-ingressgateway")
-        .expect("the gateway's Service");
+        .expect("the ingress gateway Service should exist");
     service["status"] = json!({"loadBalancer": {"ingress": [{"ip": "10.0.0.1", "ipMode": "VIP"}]}});
     assert!(apply(&mut mesh, &service).conditions);
     let mut intents = plan(&mesh, now).intents;
     let Some(Action::Patch { kind, patch, .. }) = intents.pop().map(|it| it.action) else {
-        panic!("no patch");
+        panic!("expected a patch");
     };
     let status = json!({"loadBalancer": {"ingress": [{"ip": "10.0.0.1"}]}});
     let expected = json!({"metadata": {"uid": "u1", "resourceVersion": "7"}, "status": status});
@@ -289,7 +295,10 @@ fn ingress_status_reports_gateway_addresses() {
     ingress["spec"]["ingressClassName"] = "theirs".into();
     ingress["status"] = json!({});
     apply(&mut mesh, &ingress);
-    assert!(plan(&mesh, now).is_empty(), "its own controller says it");
+    assert!(
+        plan(&mesh, now).is_empty(),
+        "the status of another controller's Ingress should not be updated"
+    );
 }
 
 #[test]

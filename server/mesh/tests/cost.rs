@@ -40,7 +40,7 @@ fn build_mesh(services: usize) -> (Mesh, Vec<Workload>) {
         apply(&mut mesh, &service);
         apply(
             &mut mesh,
-            &slice(&service, &pods(index, 0)).expect("a slice"),
+            &slice(&service, &pods(index, 0)).expect("EndpointSlice should build"),
         );
     }
     let workloads: Vec<Workload> = (0..100)
@@ -58,7 +58,7 @@ fn build_mesh(services: usize) -> (Mesh, Vec<Workload>) {
 }
 
 fn time_endpoint_change(mesh: &mut Mesh, workloads: &[Workload], round: usize) -> Duration {
-    let change = slice(&service(7), &pods(7, round)).expect("a slice");
+    let change = slice(&service(7), &pods(7, round)).expect("EndpointSlice should build");
     let scope_version = mesh.scope(&workloads[0]).version;
     let start = Instant::now();
     let invalidation = apply(mesh, &change);
@@ -93,9 +93,12 @@ fn endpoint_change_cost_is_independent_of_service_count() {
     let (small, large) = (small[ROUNDS / 2], large[ROUNDS / 2]);
     let ratio = large.as_secs_f64() / small.as_secs_f64();
     println!(
-        "one endpoint's change for 100 proxies: {small:?} with 100 services, {large:?} with 5,000, {ratio:.2} times"
+        "endpoint change for 100 proxies: {small:?} with 100 services, {large:?} with 5,000 (ratio {ratio:.2})"
     );
-    assert!(ratio < MAX_SLOWDOWN, "{small:?} became {large:?}");
+    assert!(
+        ratio < MAX_SLOWDOWN,
+        "cost grew from {small:?} to {large:?}"
+    );
 }
 
 /// How long it takes until everybody has the routes of a VirtualService's change.
@@ -116,7 +119,7 @@ fn time_route_change(mesh: &mut Mesh, workloads: &[Workload], round: usize) -> D
                     .union(Types::LISTENERS)
                     .union(Types::ENDPOINTS)
             ),
-            "only routes changed"
+            "only routes should be invalidated"
         );
         assert_eq!(
             mesh.generate(
@@ -145,7 +148,7 @@ fn route_change_is_generated_once_per_scope() {
     let (one, hundred) = (one[FEWER_ROUNDS / 2], hundred[FEWER_ROUNDS / 2]);
     let ratio = hundred.as_secs_f64() / one.as_secs_f64();
     println!(
-        "a route's change at 1,000 services: {one:?} for one proxy, {hundred:?} for 100, {ratio:.2} times"
+        "route change with 1,000 services: {one:?} for one proxy, {hundred:?} for 100 (ratio {ratio:.2})"
     );
-    assert!(ratio < 5.0, "{one:?} became {hundred:?}");
+    assert!(ratio < 5.0, "cost grew from {one:?} to {hundred:?}");
 }

@@ -24,9 +24,11 @@ fn bootstrap_of(mesh: &Mesh, client: &Workload) -> Bootstrap {
     for (kind, resource) in everything(mesh, client) {
         match kind {
             Kind::Listener => {
-                listeners.push(unpack::<Listener>(&resource.body).expect("a listener"))
+                listeners.push(unpack::<Listener>(&resource.body).expect("valid listener"))
             }
-            Kind::Cluster => clusters.push(unpack::<Cluster>(&resource.body).expect("a cluster")),
+            Kind::Cluster => {
+                clusters.push(unpack::<Cluster>(&resource.body).expect("valid cluster"))
+            }
             Kind::Route => {
                 routes.push(unpack::<RouteConfiguration>(&resource.body).expect("routes"))
             }
@@ -60,7 +62,7 @@ fn bootstrap_of(mesh: &Mesh, client: &Workload) -> Bootstrap {
                 let found = routes
                     .iter()
                     .find(|it| it.name == rds.route_config_name)
-                    .expect("its routes");
+                    .expect("the listener's route configuration should exist");
                 manager.route_specifier = Some(
                     hcm::http_connection_manager::RouteSpecifier::RouteConfig(found.clone()),
                 );
@@ -105,11 +107,11 @@ fn envoy_accepts_golden_configuration() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
     let base = std::fs::read_to_string(folder.join("base.yaml")).expect("base.yaml");
     let scratch = std::env::temp_dir().join(format!("trireme-mesh-envoy-{}", std::process::id()));
-    std::fs::create_dir_all(&scratch).expect("a folder");
+    std::fs::create_dir_all(&scratch).expect("failed to create the scratch directory");
     let mut rejections = Vec::new();
     let mut validated = 0;
-    for entry in std::fs::read_dir(&folder).expect("the folder") {
-        let path = entry.expect("an entry").path();
+    for entry in std::fs::read_dir(&folder).expect("failed to read the golden directory") {
+        let path = entry.expect("failed to read a directory entry").path();
         if path.extension().is_none_or(|it| it != "yaml") || path.ends_with("base.yaml") {
             continue;
         }
@@ -136,7 +138,7 @@ fn envoy_accepts_golden_configuration() {
                 ])
                 .arg(&file)
                 .output()
-                .expect("Envoy runs");
+                .expect("failed to run Envoy");
             validated += 1;
             if !output.status.success() {
                 let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
@@ -149,7 +151,7 @@ fn envoy_accepts_golden_configuration() {
         }
     }
     std::fs::remove_dir_all(&scratch).expect("removed");
-    println!("Envoy was asked {validated} times");
+    println!("Envoy validated {validated} configurations");
     assert!(validated > 20);
     assert!(rejections.is_empty(), "{}", rejections.join("\n"));
 }

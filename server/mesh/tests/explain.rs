@@ -54,11 +54,13 @@ spec:
       - {path: /lost, pathType: Prefix, backend: {service: {name: lost, port: {number: 80}}}}";
 
 fn request(host: &str, port: u32, path: &str, headers: &[(&str, &str)]) -> Request {
-    let mut head = RequestHead::get(host, path).expect("a request");
+    let mut head = RequestHead::get(host, path).expect("valid request");
     for (name, value) in headers {
-        let name: HeaderName = name.parse().expect("a name");
-        head.headers
-            .insert(name, HeaderValue::from_str(value).expect("a value"));
+        let name: HeaderName = name.parse().expect("valid header name");
+        head.headers.insert(
+            name,
+            HeaderValue::from_str(value).expect("valid header value"),
+        );
     }
     Request {
         head,
@@ -120,13 +122,13 @@ fn explanations_name_every_step_and_object() {
 fn client_without_sidecar_bypasses_routing_rules() {
     let mesh = mesh(&format!("{BASE}\n---\n{OBJECTS}"));
     let pods = &mesh.view().pods;
-    let (key, _) = pods.iter().next().expect("a pod");
+    let (key, _) = pods.iter().next().expect("at least one pod");
     let workload = mesh.workload_of_pod(key).expect("known");
-    let cases = |host: &str, port| route(&mesh, &workload, &request(host, port, "/gone", &[]));
-    let output = cases("reviews", 9080).to_string();
+    let explain = |host: &str, port| route(&mesh, &workload, &request(host, port, "/gone", &[]));
+    let output = explain("reviews", 9080).to_string();
     assert!(output.contains("has no sidecar"), "{output}");
-    assert!(output.contains("=> goes straight to any of"), "{output}");
-    let output = cases("reviews", 81).outcome;
-    assert!(output.ends_with("has the ports 9080"), "{output}");
-    assert!(cases("www.example.org", 80).outcome.contains("DNS"));
+    assert!(output.contains("=> sent directly to one of"), "{output}");
+    let output = explain("reviews", 81).outcome;
+    assert!(output.ends_with("only exposes ports 9080"), "{output}");
+    assert!(explain("www.example.org", 80).outcome.contains("DNS"));
 }

@@ -30,7 +30,7 @@ fn render_case(text: &str, yaml: &str) -> String {
                 "routes" => Kind::Route,
                 "clusters" => Kind::Cluster,
                 "endpoints" => Kind::Endpoint,
-                other => panic!("no kind {other}"),
+                other => panic!("unknown resource type {other}"),
             };
             let mut found = false;
             for (of, resource) in everything(&mesh, &client) {
@@ -58,8 +58,8 @@ fn generated_config_matches_golden_files() {
     let base = std::fs::read_to_string(folder.join("base.yaml")).expect("base.yaml");
     let mut failures = Vec::new();
     let mut names: Vec<_> = std::fs::read_dir(&folder)
-        .expect("the folder")
-        .map(|entry| entry.expect("an entry").path())
+        .expect("failed to read the golden directory")
+        .map(|entry| entry.expect("failed to read a directory entry").path())
         .filter(|path| path.extension().is_some_and(|it| it == "yaml"))
         .filter(|path| !path.ends_with("base.yaml"))
         .collect();

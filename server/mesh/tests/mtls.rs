@@ -46,7 +46,7 @@ spec: {selector: {matchLabels: {app: db}}, mtls: {mode: DISABLE}, portLevelMtls:
     assert_eq!(
         mode_of(&plain, "bank", "app=a", 80),
         Mode::Plain,
-        "without an authority"
+        "mTLS should be disabled without a CA"
     );
     let mut secured = plain;
     for object in documents(CA_SECRET) {
@@ -77,8 +77,8 @@ fn inbound(mesh: &Mesh) -> (Vec<FilterChain>, bool) {
     let own = all
         .iter()
         .find(|it| it.name == "virtualInbound")
-        .expect("a listener");
-    match parse::resource(&own.body).expect("as a proxy reads it") {
+        .expect("virtualInbound should exist");
+    match parse::resource(&own.body).expect("the proxy should accept the listener") {
         Parsed::Listener(listener) => (
             listener.filter_chains.clone(),
             listener.default_filter_chain.is_some(),
@@ -116,7 +116,11 @@ spec: {mtls: {mode: STRICT}}";
     let secured = chains.iter().filter_map(|it| it.tls.as_ref());
     for tls in secured {
         assert!(tls.require_client_certificate);
-        let names = &tls.validation.as_ref().expect("a check").subject_alt_names;
+        let names = &tls
+            .validation
+            .as_ref()
+            .expect("a validation context should be set")
+            .subject_alt_names;
         assert_eq!(names.len(), 1);
     }
 }
@@ -207,7 +211,11 @@ addresses: [10.42.1.1]";
             contains(mesh, Kind::Cluster, "each", "ROOTCA"),
         ]
     };
-    assert_eq!(uses_mtls(&mesh), [false; 2], "by the label alone");
+    assert_eq!(
+        uses_mtls(&mesh),
+        [false; 2],
+        "the ambient label alone should not enable mTLS"
+    );
     let mut objects = documents(services).into_iter();
     let mut pod = objects.find(|it| it["kind"] == "Pod").unwrap();
     // A sidecar would leave the port alone.
@@ -239,7 +247,7 @@ spec:
     let read = |description: &str, kind| -> Vec<Parsed> {
         let all = mesh.generate(&workload(description), kind, &Subscription::All);
         all.iter()
-            .map(|it| parse::resource(&it.body).expect("as a proxy reads it"))
+            .map(|it| parse::resource(&it.body).expect("the proxy should accept the resource"))
             .collect()
     };
     let gateway = "router istio-system istio=egressgateway";
@@ -258,5 +266,8 @@ spec:
         }
         _ => None,
     });
-    assert_eq!(chain.matches.server_names, [sni.expect("a name")]);
+    assert_eq!(
+        chain.matches.server_names,
+        [sni.expect("the cluster should set an SNI")]
+    );
 }

@@ -166,7 +166,7 @@ fn object() -> impl Strategy<Value = Value> {
             2 => pod(name, namespace, VERSIONS[variant as usize % 2], variant),
             3 => {
                 let pods: Vec<Value> = (0..variant % 4).map(|it| pod(name, namespace, VERSIONS[it as usize % 2], it)).collect();
-                support::slice(&service(name, namespace, 0, variant), &pods).expect("a slice")
+                support::slice(&service(name, namespace, 0, variant), &pods).expect("EndpointSlice should build")
             }
             4 | 5 => virtual_service(name, namespace, age, to, share, variant),
             6 => destination_rule(name, namespace, age, to, variant),
@@ -257,21 +257,21 @@ fn check(mesh: &Mesh, objects: &BTreeMap<(String, String, String), Value>) {
         let mut routes = BTreeMap::new();
         for (kind, resource) in everything(mesh, &client) {
             if let Err(error) = parse::resource(&resource.body) {
-                panic!("{client:?} would refuse {kind} {}: {error}", resource.name);
+                panic!("{client:?} would reject {kind} {}: {error}", resource.name);
             }
             match kind {
                 Kind::Cluster => {
-                    let cluster: Cluster = unpack(&resource.body).expect("a cluster");
+                    let cluster: Cluster = unpack(&resource.body).expect("valid cluster");
                     discovered.extend(cluster.eds_cluster_config.map(|it| it.service_name));
                     assert!(
                         clusters.insert(resource.name.clone()),
-                        "cluster {} is there twice",
+                        "duplicate cluster {}",
                         resource.name
                     );
                 }
                 Kind::Endpoint => drop(endpoints.insert(resource.name.clone())),
                 Kind::Listener => {
-                    let listener: Listener = unpack(&resource.body).expect("a listener");
+                    let listener: Listener = unpack(&resource.body).expect("valid listener");
                     let chains = listener
                         .filter_chains
                         .iter()
@@ -301,13 +301,13 @@ fn check(mesh: &Mesh, objects: &BTreeMap<(String, String, String), Value>) {
         for name in &discovered {
             assert!(
                 endpoints.contains(name),
-                "{client:?}: cluster {name} has no endpoints to wait for"
+                "{client:?}: cluster {name} has no EDS resource"
             );
         }
         for name in &wanted {
             assert!(
                 routes.contains_key(name),
-                "{client:?}: routes {name} are not there"
+                "{client:?}: route configuration {name} is missing"
             );
         }
         for (name, configuration) in &routes {
@@ -315,7 +315,7 @@ fn check(mesh: &Mesh, objects: &BTreeMap<(String, String, String), Value>) {
                 let exists = clusters.contains(&cluster);
                 assert!(
                     exists || narrowed || may_be_unresolved(objects, &cluster),
-                    "{client:?}: routes {name} name cluster {cluster}"
+                    "{client:?}: route configuration {name} refers to missing cluster {cluster}"
                 );
             }
             for host in &configuration.virtual_hosts {
@@ -342,7 +342,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 96, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn changed_bit_by_bit_is_the_same_as_made_at_once(changes in proptest::collection::vec((object(), any::<bool>()), 1..40)) {
+    fn incremental_updates_match_full_rebuild(changes in proptest::collection::vec((object(), any::<bool>()), 1..40)) {
         let mut mesh = Mesh::new();
         let mut objects: BTreeMap<(String, String, String), Value> = BTreeMap::new();
         for (index, (object, gone)) in changes.iter().enumerate() {
@@ -367,7 +367,7 @@ proptest! {
     }
 
     #[test]
-    fn what_is_stale_is_all_that_changes(changes in proptest::collection::vec(object(), 2..25)) {
+    fn invalidation_covers_every_change(changes in proptest::collection::vec(object(), 2..25)) {
         let mut mesh = Mesh::new();
         for object in &changes {
             let before: Vec<_> = workloads().iter().map(|who| everything(&mesh, who)).collect();
@@ -380,7 +380,7 @@ proptest! {
                     let same = known.get(&(kind, resource.name.clone())) == Some(&resource.version);
                     let told = affected.types.contains(trireme_mesh::Types::of(kind))
                         || (kind == Kind::Endpoint && affected.endpoints.contains(&resource.name));
-                    prop_assert!(same || told, "{} {} changed by {} and nobody said so: {:?}", kind, resource.name, object, affected);
+                    prop_assert!(same || told, "{} {} was changed by {} but not invalidated: {:?}", kind, resource.name, object, affected);
                 }
             }
             // The same again is no change.

@@ -64,8 +64,10 @@ spec: {tls: [{secretName: a-cert}], defaultBackend: {service: {name: a, port: {n
         let generated = mesh.generate(&gateway, Kind::Secret, &Subscription::All);
         generated.into_iter().find(|it| it.name == NAME)
     };
-    let first = certificate(&mesh).expect("a certificate");
-    let mut secret = documents(OBJECTS).pop().expect("the Secret beside it");
+    let first = certificate(&mesh).expect("the gateway should receive the certificate");
+    let mut secret = documents(OBJECTS)
+        .pop()
+        .expect("the Secret in the Ingress's namespace should exist");
     secret["data"]["tls.crt"] = "Qw==".into();
     let renewed = apply(&mut mesh, &secret);
     assert_eq!(renewed.types, Types::SECRETS);

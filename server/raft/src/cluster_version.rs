@@ -136,7 +136,9 @@ impl Core {
                 ..Description::default()
             }),
             Ok(Err(status)) => Err(status),
-            Err(_) => Err(Status::deadline_exceeded("no answer in time")),
+            Err(_) => Err(Status::deadline_exceeded(
+                "timed out waiting for a response",
+            )),
         }
     }
 
@@ -244,14 +246,14 @@ impl Core {
         let raised = match proposed.responder(responder).await {
             Ok(()) => written.await,
             Err(fatal) => {
-                tracing::debug!(%fatal, "raising the level");
+                tracing::debug!(%fatal, "failed to propose the new cluster version");
                 return;
             }
         };
         match raised {
-            Ok(Ok(_)) => tracing::info!(version, "all members have agreed on a level"),
+            Ok(Ok(_)) => tracing::info!(version, "finalized cluster version"),
             Ok(Err(error)) => {
-                tracing::warn!(version, error = %describe::write(&error), "the level was not raised")
+                tracing::warn!(version, error = %describe::write(&error), "failed to finalize cluster version")
             }
             Err(_) => {}
         }
@@ -281,7 +283,7 @@ impl Core {
                     members.get_node(&id).is_none()
                         || replication.is_none_or(|replication| replication.contains_key(&id))
                 },
-                "a new member is followed",
+                "replication to the new member has started",
             );
             // It ends with Raft.
             sent.await.ok();
@@ -298,7 +300,7 @@ impl Core {
                 Err(status) if Instant::now() >= deadline => {
                     let reason = describe::status(&status);
                     return Err(format!(
-                        "server {member} does not say what it can apply: {reason}"
+                        "failed to query the supported cluster versions of server {member}: {reason}"
                     ));
                 }
                 Err(_) => tokio::time::sleep(JOIN_CHECK_RETRY_INTERVAL).await,
@@ -313,19 +315,19 @@ impl Core {
         } = described;
         if current_version > greatest_level {
             return Err(format!(
-                "the servers have agreed on level {current_version}, and the release that {member} runs applies no more than \
-                 level {greatest_level}: start it with a release as new as theirs"
+                "the cluster version is {current_version}, but the release on {member} supports at most cluster \
+                 version {greatest_level}: upgrade it to the release that the other servers run"
             ));
         }
         if current_version < least_level {
             return Err(format!(
-                "the servers have agreed on level {current_version}, and trireme {program}, which {member} runs, applies no less \
-                 than level {least_level}: upgrade them to a release between first"
+                "the cluster version is {current_version}, but trireme {program} on {member} requires at least \
+                 cluster version {least_level}: upgrade the other servers to an intermediate release first"
             ));
         }
         match &self.cluster {
             Some(ours) if !cluster.is_empty() && *ours != cluster => {
-                Err(format!("server {member} is of another cluster"))
+                Err(format!("server {member} belongs to another cluster"))
             }
             _ => Ok(()),
         }

@@ -25,15 +25,15 @@ use bytes::Bytes;
 /// The bytes are not what they should be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Malformed {
-    #[error("it is cut short")]
+    #[error("unexpected end of input")]
     Short,
-    #[error("a number in it is too large")]
+    #[error("varint overflows 64 bits")]
     Number,
-    #[error("a part of it is of unknown kind {0}")]
+    #[error("unknown variant tag {0}")]
     Kind(u64),
-    #[error("a text in it is not UTF-8")]
+    #[error("string is not valid UTF-8")]
     Text,
-    #[error("a membership in it names a voter without an address")]
+    #[error("membership lists a voter without an address")]
     Voter,
 }
 
@@ -46,13 +46,13 @@ impl From<Malformed> for io::Error {
 /// A value with a closed form.
 pub trait Codec: Sized {
     /// At least as many bytes as [`put`](Self::put) writes, and not many more.
-    fn room(&self) -> usize;
+    fn size_hint(&self) -> usize;
     fn put(&self, out: &mut Vec<u8>);
     fn take(from: &mut &[u8]) -> Result<Self, Malformed>;
 }
 
 pub fn encode<T: Codec>(value: &T) -> Bytes {
-    let mut out = Vec::with_capacity(value.room());
+    let mut out = Vec::with_capacity(value.size_hint());
     value.put(&mut out);
     out.into()
 }
@@ -66,7 +66,7 @@ pub fn decode<T: Codec>(mut bytes: &[u8]) -> Result<T, Malformed> {
 const MAX_VARINT_BYTES: usize = 10;
 
 impl Codec for u64 {
-    fn room(&self) -> usize {
+    fn size_hint(&self) -> usize {
         MAX_VARINT_BYTES
     }
 
@@ -98,7 +98,7 @@ impl Codec for u64 {
 }
 
 impl Codec for bool {
-    fn room(&self) -> usize {
+    fn size_hint(&self) -> usize {
         1
     }
 
@@ -129,7 +129,7 @@ fn put_slice(slice: &[u8], out: &mut Vec<u8>) {
 }
 
 impl Codec for Bytes {
-    fn room(&self) -> usize {
+    fn size_hint(&self) -> usize {
         MAX_VARINT_BYTES + self.len()
     }
 
@@ -144,7 +144,7 @@ impl Codec for Bytes {
 }
 
 impl Codec for String {
-    fn room(&self) -> usize {
+    fn size_hint(&self) -> usize {
         MAX_VARINT_BYTES + self.len()
     }
 
@@ -159,7 +159,7 @@ impl Codec for String {
 }
 
 impl Codec for () {
-    fn room(&self) -> usize {
+    fn size_hint(&self) -> usize {
         0
     }
 
@@ -171,8 +171,8 @@ impl Codec for () {
 }
 
 impl<T: Codec> Codec for Option<T> {
-    fn room(&self) -> usize {
-        1 + self.as_ref().map_or(0, T::room)
+    fn size_hint(&self) -> usize {
+        1 + self.as_ref().map_or(0, T::size_hint)
     }
 
     fn put(&self, out: &mut Vec<u8>) {
@@ -188,10 +188,10 @@ impl<T: Codec> Codec for Option<T> {
 }
 
 impl<T: Codec, E: Codec> Codec for Result<T, E> {
-    fn room(&self) -> usize {
+    fn size_hint(&self) -> usize {
         1 + match self {
-            Ok(value) => value.room(),
-            Err(error) => error.room(),
+            Ok(value) => value.size_hint(),
+            Err(error) => error.size_hint(),
         }
     }
 
@@ -212,8 +212,8 @@ impl<T: Codec, E: Codec> Codec for Result<T, E> {
 }
 
 impl<T: Codec, U: Codec> Codec for (T, U) {
-    fn room(&self) -> usize {
-        self.0.room() + self.1.room()
+    fn size_hint(&self) -> usize {
+        self.0.size_hint() + self.1.size_hint()
     }
 
     fn put(&self, out: &mut Vec<u8>) {
@@ -234,8 +234,8 @@ fn take_list<T: Codec, L: FromIterator<T>>(from: &mut &[u8]) -> Result<L, Malfor
 }
 
 impl<T: Codec> Codec for Vec<T> {
-    fn room(&self) -> usize {
-        MAX_VARINT_BYTES + self.iter().map(T::room).sum::<usize>()
+    fn size_hint(&self) -> usize {
+        MAX_VARINT_BYTES + self.iter().map(T::size_hint).sum::<usize>()
     }
 
     fn put(&self, out: &mut Vec<u8>) {
@@ -249,8 +249,8 @@ impl<T: Codec> Codec for Vec<T> {
 }
 
 impl<T: Codec + Ord> Codec for BTreeSet<T> {
-    fn room(&self) -> usize {
-        MAX_VARINT_BYTES + self.iter().map(T::room).sum::<usize>()
+    fn size_hint(&self) -> usize {
+        MAX_VARINT_BYTES + self.iter().map(T::size_hint).sum::<usize>()
     }
 
     fn put(&self, out: &mut Vec<u8>) {
@@ -264,8 +264,12 @@ impl<T: Codec + Ord> Codec for BTreeSet<T> {
 }
 
 impl<K: Codec + Ord, V: Codec> Codec for BTreeMap<K, V> {
-    fn room(&self) -> usize {
-        MAX_VARINT_BYTES + self.iter().map(|(k, v)| k.room() + v.room()).sum::<usize>()
+    fn size_hint(&self) -> usize {
+        MAX_VARINT_BYTES
+            + self
+                .iter()
+                .map(|(k, v)| k.size_hint() + v.size_hint())
+                .sum::<usize>()
     }
 
     fn put(&self, out: &mut Vec<u8>) {
@@ -284,17 +288,17 @@ impl<K: Codec + Ord, V: Codec> Codec for BTreeMap<K, V> {
 /// The closed form of a structure: these fields, in this order.
 macro_rules! fields {
     ($type:ident { $($field:ident),* $(,)? }) => {
-        impl $crate::form::Codec for $type {
-            fn room(&self) -> usize {
-                0 $(+ self.$field.room())*
+        impl $crate::codec::Codec for $type {
+            fn size_hint(&self) -> usize {
+                0 $(+ self.$field.size_hint())*
             }
 
             fn put(&self, out: &mut Vec<u8>) {
                 $(self.$field.put(out);)*
             }
 
-            fn take(from: &mut &[u8]) -> Result<Self, $crate::form::Malformed> {
-                Ok($type { $($field: $crate::form::Codec::take(from)?),* })
+            fn take(from: &mut &[u8]) -> Result<Self, $crate::codec::Malformed> {
+                Ok($type { $($field: $crate::codec::Codec::take(from)?),* })
             }
         }
     };
@@ -304,11 +308,11 @@ macro_rules! fields {
 macro_rules! variants {
     ($type:ident { $($number:literal: $variant:ident
         $({ $($field:ident),* })? $(( $($item:ident),* ))?),* $(,)? }) => {
-        impl $crate::form::Codec for $type {
-            fn room(&self) -> usize {
+        impl $crate::codec::Codec for $type {
+            fn size_hint(&self) -> usize {
                 1 + match self {
                     $($type::$variant $({ $($field),* })? $(( $($item),* ))? => {
-                        0 $($(+ $field.room())*)? $($(+ $item.room())*)?
+                        0 $($(+ $field.size_hint())*)? $($(+ $item.size_hint())*)?
                     })*
                 }
             }
@@ -322,14 +326,14 @@ macro_rules! variants {
                 }
             }
 
-            fn take(from: &mut &[u8]) -> Result<Self, $crate::form::Malformed> {
+            fn take(from: &mut &[u8]) -> Result<Self, $crate::codec::Malformed> {
                 Ok(match u64::take(from)? {
                     $($number => {
-                        $($(let $field = $crate::form::Codec::take(from)?;)*)?
-                        $($(let $item = $crate::form::Codec::take(from)?;)*)?
+                        $($(let $field = $crate::codec::Codec::take(from)?;)*)?
+                        $($(let $item = $crate::codec::Codec::take(from)?;)*)?
                         $type::$variant $({ $($field),* })? $(( $($item),* ))?
                     })*
-                    other => return Err($crate::form::Malformed::Kind(other)),
+                    other => return Err($crate::codec::Malformed::Kind(other)),
                 })
             }
         }

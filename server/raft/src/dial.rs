@@ -92,7 +92,8 @@ pub struct NoDial;
 impl Dial for NoDial {
     fn dial(&self, id: u64, _member: &Member) -> Dialing {
         Box::pin(async move {
-            let message = format!("this server was not told how to reach server {id}");
+            let message =
+                format!("cannot connect to server {id}: this server has no peer dialer configured");
             Err(io::Error::new(io::ErrorKind::NotConnected, message))
         })
     }

@@ -66,7 +66,7 @@ impl DiskMonitor {
         let free = match free() {
             Ok(free) => free,
             Err(error) => {
-                tracing::warn!(%error, "asking for free disk space");
+                tracing::warn!(%error, "failed to query the free disk space");
                 return;
             }
         };
@@ -74,9 +74,9 @@ impl DiskMonitor {
         if self.low.swap(low, Ordering::AcqRel) != low {
             self.changed.notify_waiters();
             if low {
-                tracing::error!(free, reserve = RESERVE_BYTES, "disk full: refusing writes");
+                tracing::error!(free, reserve = RESERVE_BYTES, "disk full: rejecting writes");
             } else {
-                tracing::info!(free, "disk space is back: accepting writes");
+                tracing::info!(free, "disk space is available again: accepting writes");
             }
         }
         let critical = free < CRITICAL_BYTES;

@@ -17,15 +17,15 @@ pub enum ProposeError {
     TooLarge { bytes: usize, limit: usize },
     /// Surely not proposed: a member of the cluster, or the release that it runs, would not know the command.
     #[error(
-        "the command is of level {needed}, and the servers have agreed on no more than level {agreed}; `trireme status` \
-         shows which of them hold it back"
+        "the command requires cluster version {needed}, but the cluster version is {agreed}; run `trireme status` \
+         to see which servers block the upgrade"
     )]
     ClusterVersion {
         needed: ClusterVersion,
         agreed: ClusterVersion,
     },
     /// Surely not proposed: a value could not be brought into the form in which it is kept.
-    #[error("nothing was written, for it could not be encrypted: {0}")]
+    #[error("failed to encrypt the value, so nothing was written: {0}")]
     Encryption(String),
     /// Proposed, or perhaps proposed, but its outcome is not known: it may still be applied.
     /// Only a caller whose command carries its own precondition may repeat it.
@@ -48,9 +48,9 @@ impl ProposeError {
 pub enum ReadError {
     #[error("no leader confirmed the read: {0}")]
     NoLeader(String),
-    #[error("this server did not catch up with log index {index} in time")]
+    #[error("timed out waiting for this server to apply log index {index}")]
     Behind { index: u64 },
-    #[error("the disk of this server is full, and it cannot catch up with log index {index}")]
+    #[error("this server cannot catch up with log index {index} because its disk is full")]
     DiskFull { index: u64 },
     #[error("this server has stopped: {0}")]
     Stopped(String),
@@ -62,7 +62,7 @@ pub enum WatchError {
     /// The watcher was so slow that events it had not read were compacted.
     #[error("revision {after} has been compacted; the oldest that can be watched from is {oldest}")]
     Compacted { after: Revision, oldest: Revision },
-    #[error("reading the store: {0}")]
+    #[error("failed to read the store: {0}")]
     Storage(String),
 }
 
@@ -83,14 +83,15 @@ impl From<RangeError> for WatchError {
 pub enum MembershipError {
     /// None could be reached for as long as a proposal waits. Nothing was changed.
     #[error(
-        "there is no leader that could change the membership; `trireme status` shows which servers run"
+        "cannot change the membership because there is no leader; run `trireme status` to see which servers are \
+         running"
     )]
     NoLeader,
-    #[error("the cluster is initialized already")]
+    #[error("the cluster is already initialized")]
     Initialized,
     #[error("{0}")]
     Rejected(String),
-    #[error("the change did not finish within {0} ms; it may still do so")]
+    #[error("the membership change did not finish within {0} ms; it may still complete")]
     TimedOut(u64),
     #[error("this server has stopped: {0}")]
     Stopped(String),
@@ -101,8 +102,8 @@ pub enum MembershipError {
 pub enum OpenError {
     #[error(transparent)]
     Storage(#[from] std::io::Error),
-    #[error("configuration: {0}")]
+    #[error("invalid Raft configuration: {0}")]
     Config(String),
-    #[error("starting Raft: {0}")]
+    #[error("failed to start Raft: {0}")]
     Raft(String),
 }

@@ -45,7 +45,7 @@ pub fn restore_store(
     std::fs::create_dir_all(directory)?;
     let engine = RocksEngine::open(directory, owner)?;
     if engine.last(Column::State)?.is_some() || engine.get(Column::Meta, VOTE)?.is_some() {
-        let message = format!("{} holds a store already", directory.display());
+        let message = format!("{} already contains a store", directory.display());
         return Err(io::Error::new(io::ErrorKind::AlreadyExists, message));
     }
     let (mut batch, mut bytes) = (Vec::new(), 0);
@@ -149,7 +149,9 @@ fn reset_to_single_member(
     loop {
         let mut step = None;
         engine.with_state(&mut |view| step = Some(trireme_state::bump_revision(view)));
-        let step = step.ok_or_else(|| io::Error::other("the state was not lent"))?;
+        let step = step.ok_or_else(|| {
+            io::Error::other("the storage engine did not provide a view of the state")
+        })?;
         let (mutations, done) = step.map_err(io::Error::other)?;
         engine.write(writes(mutations))?;
         if done {
@@ -186,5 +188,5 @@ fn wait(start: impl FnOnce(Done)) -> io::Result<()> {
     }));
     receiver
         .recv()
-        .unwrap_or_else(|_| Err(io::Error::other("the disk was closed")))
+        .unwrap_or_else(|_| Err(io::Error::other("the storage engine was closed")))
 }

@@ -57,7 +57,7 @@ impl ForwardQueue {
         self.queue.send(pending).await.ok();
         response
             .await
-            .unwrap_or_else(|_| Err(Status::cancelled("the call was given up")))
+            .unwrap_or_else(|_| Err(Status::cancelled("the forwarding RPC was cancelled")))
     }
 }
 

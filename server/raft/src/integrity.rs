@@ -29,7 +29,7 @@ fn read_record<T: Codec>(engine: &dyn Engine, key: &'static [u8]) -> io::Result<
     let read = found.map(|bytes| decode::<T>(&bytes)).transpose();
     read.map_err(|error| {
         let name = String::from_utf8_lossy(key);
-        damaged(format!("the record {name:?} cannot be read: {error}"))
+        damaged(format!("failed to decode the record {name:?}: {error}"))
     })
 }
 
@@ -65,18 +65,20 @@ pub fn check_integrity(engine: &dyn Engine) -> io::Result<StoreBounds> {
     let last = next.checked_sub(1);
     // A new cluster's first entry, its membership, is written before anybody votes.
     if vote.is_none() && last.max(applied) > Some(0) {
-        return Err(damaged("there are log entries, and no vote".to_owned()));
+        return Err(damaged("the store has log entries but no vote".to_owned()));
     }
     if applied < purged {
         return Err(damaged(format!(
-            "the state is that of log entry {}, and the log begins behind entry {}",
+            "the last applied log entry is {}, but the log is purged up to entry {}",
             applied.unwrap_or(0),
             purged.unwrap_or(0)
         )));
     }
     let mut meta = None;
     engine.with_state(&mut |view| meta = Some(trireme_state::meta(view)));
-    let meta = meta.ok_or_else(|| io::Error::other("the state was not lent"))?;
+    let meta = meta.ok_or_else(|| {
+        io::Error::other("the storage engine did not provide a view of the state")
+    })?;
     let cluster_version = meta
         .map_err(|error| damaged(error.to_string()))?
         .cluster_version;

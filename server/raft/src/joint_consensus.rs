@@ -39,9 +39,9 @@ impl Core {
                 // To the voters that there are to be anyway.
                 let second_step = ChangeMembers::AddVoterIds(BTreeSet::new());
                 match self.raft.change_membership(second_step, false).await {
-                    Ok(_) => tracing::info!("finished a change of the voters that was half done"),
+                    Ok(_) => tracing::info!("completed an interrupted membership change"),
                     Err(error) => {
-                        tracing::debug!(error = %describe::raft(&error, describe::write), "a change of the voters is half done")
+                        tracing::debug!(error = %describe::raft(&error, describe::write), "failed to complete an interrupted membership change")
                     }
                 }
             }

@@ -49,10 +49,13 @@ impl Core {
             if let Some(transferee) = self.transfer_target() {
                 match self.transfer_as_leader(transferee).await {
                     ChangeResponse::Done => {
-                        tracing::warn!(transferee, "this server's disk is full: another leads now");
+                        tracing::warn!(
+                            transferee,
+                            "transferred leadership because this server's disk is full"
+                        );
                     }
                     response => {
-                        tracing::debug!(transferee, %response, "nobody leads in this full server's place")
+                        tracing::debug!(transferee, %response, "failed to transfer leadership away from this server, whose disk is full")
                     }
                 }
             }

@@ -204,7 +204,10 @@ impl Link {
                         .not_before
                         .is_some_and(|moment| Instant::now() < moment)
                     {
-                        return Err(NotSent(format!("server {} was just unreachable", self.id)));
+                        return Err(NotSent(format!(
+                            "server {} is unreachable; backing off before the next dial",
+                            self.id
+                        )));
                     }
                     let (result_sender, dialing) = watch::channel(None);
                     state.dialing = Some(dialing.clone());
@@ -213,7 +216,7 @@ impl Link {
                 }
             }
         };
-        let cancelled = || NotSent("the dial was abandoned".into());
+        let cancelled = || NotSent("the dial was cancelled".into());
         let dialed = dialing
             .wait_for(Option::is_some)
             .await
@@ -227,7 +230,10 @@ impl Link {
         let member = self.state().member.clone();
         let result = match tokio::time::timeout(deadline, self.handshake(&member)).await {
             Ok(result) => result,
-            Err(_) => Err(format!("no connection within {} ms", self.timing.dial_ms)),
+            Err(_) => Err(format!(
+                "timed out connecting after {} ms",
+                self.timing.dial_ms
+            )),
         };
         let result = result.map_err(|error| NotSent(format!("server {}: {error}", self.id)));
         {
@@ -235,15 +241,17 @@ impl Link {
             if state.member != member {
                 // What was found at the old address says nothing about the new one.
                 drop(state);
-                result_sender
-                    .send_replace(Some(Err(NotSent(format!("server {} has moved", self.id)))));
+                result_sender.send_replace(Some(Err(NotSent(format!(
+                    "the address of server {} has changed",
+                    self.id
+                )))));
                 return;
             }
             state.dialing = None;
             match &result {
                 Ok(sender) => {
                     if state.is_reported {
-                        tracing::info!(server = %member, "reachable again");
+                        tracing::info!(server = %member, "peer is reachable again");
                     }
                     state.is_reported = false;
                     state.sender = Some(sender.clone());
@@ -253,7 +261,7 @@ impl Link {
                 Err(NotSent(error)) => {
                     // Once, however long it lasts; not where it was only busy for a moment.
                     if state.failures == FAILURES_BEFORE_WARNING && !state.is_reported {
-                        tracing::warn!(server = %member, %error, "unreachable");
+                        tracing::warn!(server = %member, %error, "peer is unreachable");
                         state.is_reported = true;
                     }
                     let backoff = INITIAL_DIAL_BACKOFF_MS << state.failures.min(5);
@@ -287,7 +295,7 @@ impl Link {
         // Ends when the connection breaks, or when the last sender is gone.
         tokio::spawn(async move {
             if let Err(error) = connection.await {
-                tracing::debug!(%error, "connection to a peer ended");
+                tracing::debug!(%error, "connection to a peer closed");
             }
         });
         Ok(sender)
@@ -342,7 +350,10 @@ mod tests {
 
     impl Write for LogCapture {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-            self.0.lock().expect("one thread").write(bytes)
+            self.0
+                .lock()
+                .expect("the lock is not poisoned")
+                .write(bytes)
         }
 
         fn flush(&mut self) -> io::Result<()> {
@@ -368,8 +379,12 @@ mod tests {
             assert!(link.sender().await.is_err());
             tokio::time::sleep(Duration::from_millis(timing.heartbeat_ms)).await;
         }
-        assert!(link.state().failures > 1000, "it was dialled all the time");
-        let logs = String::from_utf8(logs.0.lock().expect("one thread").clone()).expect("text");
+        assert!(
+            link.state().failures > 1000,
+            "the peer should have been redialled throughout"
+        );
+        let logs = String::from_utf8(logs.0.lock().expect("the lock is not poisoned").clone())
+            .expect("text");
         assert_eq!(logs.lines().count(), 1, "{logs}");
         assert!(
             logs.contains("unreachable") && logs.contains("server-2"),

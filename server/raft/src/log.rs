@@ -240,7 +240,7 @@ impl LogStore {
         );
         persisted
             .await
-            .unwrap_or_else(|_| Err(io::Error::other("the disk was closed")))
+            .unwrap_or_else(|_| Err(io::Error::other("the storage engine was closed")))
     }
 
     /// Waits while too much waits to be written.
@@ -399,7 +399,7 @@ impl RaftLogStorage<Types> for LogStore {
             batch,
             Box::new(|result| {
                 if let Err(error) = result {
-                    tracing::error!(%error, "purging the log");
+                    tracing::error!(%error, "failed to purge the Raft log");
                 }
             }),
         );

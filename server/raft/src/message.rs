@@ -90,6 +90,8 @@ pub fn payload<T: Codec>(message: &T) -> Payload {
 pub fn parse<T: Codec>(payload: &Payload) -> Result<T, Status> {
     decode(&payload.data).map_err(|error| {
         let type_name = std::any::type_name::<T>();
-        Status::invalid_argument(format!("a message ({type_name}) cannot be read: {error}"))
+        Status::invalid_argument(format!(
+            "failed to decode a message of type {type_name}: {error}"
+        ))
     })
 }

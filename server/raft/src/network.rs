@@ -111,7 +111,7 @@ impl PeerNetwork {
         match tokio::time::timeout(limit, call).await {
             Ok(response) => response.map_err(rpc_error),
             Err(_) => {
-                let error = AnyError::error(format!("no answer within {} ms", limit.as_millis()));
+                let error = AnyError::error(format!("no response within {} ms", limit.as_millis()));
                 Err(RPCError::Network(NetworkError::new(&error)))
             }
         }
@@ -177,7 +177,11 @@ impl RaftNetworkV2<Types> for PeerNetwork {
             .await?
             .next()
             .await;
-        let closed = || RPCError::Network(NetworkError::new(&AnyError::error("no answer")));
+        let closed = || {
+            RPCError::Network(NetworkError::new(&AnyError::error(
+                "the peer closed the stream without a response",
+            )))
+        };
         match results.ok_or_else(closed)?? {
             Ok(matched) if matched == sent => Ok(AppendEntriesResponse::Success),
             Ok(matched) => Ok(AppendEntriesResponse::PartialSuccess(matched)),
@@ -305,7 +309,12 @@ async fn send_files(
     first: SnapshotChunk,
     chunks: tokio::sync::mpsc::Sender<SnapshotChunk>,
 ) -> io::Result<()> {
-    let broken = |_| io::Error::new(io::ErrorKind::BrokenPipe, "the peer stopped listening");
+    let broken = |_| {
+        io::Error::new(
+            io::ErrorKind::BrokenPipe,
+            "the peer stopped receiving the snapshot",
+        )
+    };
     chunks.send(first).await.map_err(broken)?;
     for (file, size) in checkpoint.files()? {
         let mut offset = 0;

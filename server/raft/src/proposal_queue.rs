@@ -74,7 +74,7 @@ impl ProposalWorker {
             {
                 let submitted = raft.client_write_ff(proposal, Some(responder)).await;
                 if let Err(fatal) = submitted {
-                    tracing::debug!(%fatal, "proposing");
+                    tracing::debug!(%fatal, "failed to submit a proposal to Raft");
                     return;
                 }
             }

@@ -97,7 +97,7 @@ impl Core {
         }
         // Nobody tells of leaders any more.
         let raft_stopped = self.leadership.has_changed().is_err();
-        raft_stopped.then_some("Raft has ended, as after a failed write to the disk")
+        raft_stopped.then_some("Raft has stopped, possibly after a failed disk write")
     }
 
     /// Waits for news of a leader, or a little; false when there is no time left, or nothing to wait for.
@@ -130,7 +130,7 @@ impl Core {
     ) -> Result<Attempt<(u64, Reply)>, ProposeError> {
         let leadership = *self.leadership.borrow();
         let response = match leadership.leader {
-            None => return Ok(Attempt::Retry("none is known".into())),
+            None => return Ok(Attempt::Retry("no leader is known".into())),
             Some(leader) if leader == self.id => self.propose_as_leader(command.clone()).await,
             Some(leader) => match self.forward(leader, command, deadline).await? {
                 Attempt::Done(response) => response,
@@ -140,8 +140,8 @@ impl Core {
         match response {
             ProposeResponse::Applied { index, reply } => Ok(Attempt::Done((index, reply))),
             ProposeResponse::NotLeader { leader } => Ok(Attempt::Retry(match leader {
-                Some(leader) => format!("it is moving to server {leader}"),
-                None => "it is being elected".into(),
+                Some(leader) => format!("leadership is moving to server {leader}"),
+                None => "an election is in progress".into(),
             })),
             ProposeResponse::DiskFull { reason } => Err(ProposeError::DiskFull(reason)),
             ProposeResponse::Unknown { reason } => Err(ProposeError::Unknown(reason)),
@@ -176,7 +176,7 @@ impl Core {
                 Err(status) => Err(ProposeError::Unknown(describe::status(&status))),
             },
             Ok(Err(status)) if not_sent(&status) => {
-                Ok(Attempt::Retry(format!("server {leader} cannot be reached")))
+                Ok(Attempt::Retry(format!("server {leader} is unreachable")))
             }
             Ok(Err(status)) => {
                 let cause = describe::status(&status);
@@ -184,7 +184,7 @@ impl Core {
                 Err(ProposeError::Unknown(reason))
             }
             Err(_) => Err(ProposeError::Unknown(format!(
-                "server {leader} did not answer in time"
+                "timed out waiting for a response from server {leader}"
             ))),
         }
     }
@@ -216,7 +216,7 @@ impl Core {
                     reply,
                 },
                 None => ProposeResponse::Unknown {
-                    reason: "applied without an answer".into(),
+                    reason: "the command was applied but produced no reply".into(),
                 },
             },
             Err(ClientWriteError::ForwardToLeader(to)) => ProposeResponse::NotLeader {
@@ -271,8 +271,8 @@ impl Core {
             Ok(confirmed) => confirmed?,
             Err(_) => {
                 let leader = self.leadership.borrow().leader;
-                let reason = leader.map_or("none is known".to_owned(), |leader| {
-                    format!("server {leader} did not confirm it in time")
+                let reason = leader.map_or("no leader is known".to_owned(), |leader| {
+                    format!("timed out waiting for server {leader} to confirm its leadership")
                 });
                 return Err(ReadError::NoLeader(reason));
             }
@@ -293,7 +293,7 @@ impl Core {
         loop {
             let leader = self.leadership.borrow().leader;
             let reason = match leader {
-                None => "none is known".to_owned(),
+                None => "no leader is known".to_owned(),
                 Some(leader) => {
                     let response = if leader == self.id {
                         self.read_index_as_leader().await
@@ -302,7 +302,9 @@ impl Core {
                     };
                     match response {
                         ReadIndexResponse::Index(index) => return Ok(index),
-                        ReadIndexResponse::NotLeader { .. } => "it is being elected".to_owned(),
+                        ReadIndexResponse::NotLeader { .. } => {
+                            "an election is in progress".to_owned()
+                        }
                         ReadIndexResponse::Failed { reason } => reason,
                     }
                 }
@@ -333,7 +335,7 @@ impl Core {
                 reason: describe::status(&status),
             },
             Err(_) => ReadIndexResponse::Failed {
-                reason: format!("server {leader} did not answer in time"),
+                reason: format!("timed out waiting for a response from server {leader}"),
             },
         }
     }
@@ -353,7 +355,7 @@ impl Core {
                 reason: describe::raft(&error, describe::read),
             },
             Err(_) => {
-                let reason = format!("no quorum answered within {} ms", limit.as_millis());
+                let reason = format!("no quorum responded within {} ms", limit.as_millis());
                 ReadIndexResponse::Failed { reason }
             }
         }

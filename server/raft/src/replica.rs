@@ -294,7 +294,9 @@ impl Replica {
 
     /// A [range](Self::range) with the values as they lie in the store.
     pub fn range_raw(&self, request: &RangeRequest) -> Result<RangeReply, RangeError> {
-        let mut reply = Err(RangeError::Storage("the state was not lent".into()));
+        let mut reply = Err(RangeError::Storage(
+            "the storage engine did not provide a view of the state".into(),
+        ));
         self.core
             .engine
             .with_state(&mut |view| reply = trireme_state::range(view, request));
@@ -341,7 +343,9 @@ impl Replica {
     pub fn digest(&self) -> Result<(u64, [u8; 32]), RangeError> {
         loop {
             let before = self.core.applied.progress();
-            let mut digest = Err(RangeError::Storage("the state was not lent".into()));
+            let mut digest = Err(RangeError::Storage(
+                "the storage engine did not provide a view of the state".into(),
+            ));
             self.core.engine.with_state(&mut |view| {
                 digest = trireme_state::digest(view).map_err(RangeError::from);
             });
@@ -471,14 +475,14 @@ impl Replica {
         Box::pin(async move {
             self.core.stop.cancel();
             if let Err(error) = self.core.raft.shutdown().await {
-                tracing::warn!(%error, "stopping Raft");
+                tracing::warn!(%error, "failed to stop Raft");
             }
             self.core.applied.close();
             self.core.tasks.close();
             self.core.tasks.wait().await;
             let engine = self.core.engine.clone();
             if let Err(error) = await_callback(|done| engine.close(done)).await {
-                tracing::warn!(%error, "closing the store");
+                tracing::warn!(%error, "failed to close the store");
             }
         })
     }

@@ -117,7 +117,7 @@ fn check_free_space(directory: &Path) -> io::Result<()> {
         return Ok(());
     }
     let reason = format!(
-        "its disk is full: {} KiB are free, and it takes {} to open a store; free space there",
+        "the disk is full: {} KiB are free, but opening the store requires {} KiB; free up disk space",
         free >> 10,
         MIN_FREE_BYTES_TO_OPEN >> 10
     );
@@ -160,7 +160,7 @@ impl RocksEngine {
         let new = is_new(&path)?;
         if new && (owner.member || metadata.is_some()) {
             return Err(damaged(
-                "the cluster counts on this server, and its store is empty",
+                "this server is a cluster member, but its store is empty",
             ));
         }
         let synced = match owner.accept_data_loss {
@@ -251,19 +251,19 @@ impl RocksEngine {
         // Only a snapshot of another server's brings the state further than the log. The first release, which wrote no
         // label, also applied what it had not written yet.
         if has_metadata && never_installed && bounds.applied > bounds.last {
-            return Err(damaged("the log ends before what was applied of it"));
+            return Err(damaged("the Raft log ends before the last applied entry"));
         }
         if owner.member && bounds.last.max(bounds.applied).is_none() {
             return Err(damaged(
-                "the cluster counts on this server, and its store is empty",
+                "this server is a cluster member, but its store is empty",
             ));
         }
         if bounds.cluster_version > owner.max_cluster_version {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
                 format!(
-                    "it was written by a newer release (level {}; this program reads up to level {}): start the release \
-                     that the other servers run",
+                    "the store was written by a newer release (cluster version {}; this binary supports up to {}): \
+                     start the release that the other servers run",
                     bounds.cluster_version, owner.max_cluster_version
                 ),
             ));
@@ -295,12 +295,12 @@ fn newest_checkpoint(
         Ok(found) if found.meta.last_log_id.map(|id| id.index) >= purged => {
             return Ok(Some(newest));
         }
-        Ok(_) => "it ends before the log begins".to_owned(),
+        Ok(_) => "the snapshot ends before the first retained log entry".to_owned(),
         Err(error) => error.to_string(),
     };
     tracing::warn!(
         reason,
-        "the snapshot for other servers is damaged and is made again"
+        "discarding a damaged Raft snapshot; it will be rebuilt"
     );
     newest.discard();
     Ok(None)
@@ -338,8 +338,12 @@ fn choose_state_family(
         .get_cf(&meta, STATE_FAMILY_KEY)
         .map_err(to_io_error)?;
     let chosen = match named {
-        Some(name) => String::from_utf8(name)
-            .map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "name of the state family"))?,
+        Some(name) => String::from_utf8(name).map_err(|_| {
+            io::Error::new(
+                io::ErrorKind::InvalidData,
+                "the name of the state column family is not valid UTF-8",
+            )
+        })?,
         None => format!("{STATE_PREFIX}0"),
     };
     for name in names {
@@ -513,7 +517,8 @@ impl Inner {
         self.database.flush_wal(true).map_err(to_io_error)?;
         self.database.cancel_all_background_work(true);
         let metadata = StoreMetadata::read(&self.directory)?;
-        let metadata = metadata.ok_or_else(|| io::Error::other("the store has lost its label"))?;
+        let metadata = metadata
+            .ok_or_else(|| io::Error::other("the store's metadata file store.json is missing"))?;
         let files = Closed::measure(&self.directory.join("db"))?;
         StoreMetadata {
             closed: Some(files),
@@ -692,7 +697,9 @@ impl Engine for RocksEngine {
                 .and_then(|it| it.share());
             done(match ours {
                 Some(ours) => inner.install(ours, with),
-                None => Err(io::Error::other("a checkpoint of another engine")),
+                None => Err(io::Error::other(
+                    "cannot install a checkpoint of another storage engine",
+                )),
             });
         }));
     }

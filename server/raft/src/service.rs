@@ -57,7 +57,8 @@ impl RaftService {
             return Ok(());
         }
         let recipient = String::from_utf8_lossy(recipient.as_bytes());
-        let message = format!("meant for server {recipient:?}, and this is server {id}");
+        let message =
+            format!("the request is addressed to server {recipient:?}, but this is server {id}");
         Err(Status::new(REJECTED_CODE, message))
     }
 
@@ -73,7 +74,8 @@ impl RaftService {
         }
         let version = version.map_or("unknown".to_owned(), |version| version.to_string());
         let message = format!(
-            "{what} of a later release, of level {version}: server {} runs trireme {}, which knows levels up to {max_version}",
+            "received {what} from a later release (cluster version {version}): server {} runs trireme {}, which \
+             supports cluster versions up to {max_version}",
             self.core.id,
             env!("CARGO_PKG_VERSION")
         );
@@ -133,7 +135,7 @@ impl Raft for RaftService {
                     Some(message)
                 }
                 Err(status) => {
-                    tracing::debug!(status = %describe::status(&status), "a stream of entries ended");
+                    tracing::debug!(status = %describe::status(&status), "AppendEntries stream failed");
                     None
                 }
             };
@@ -162,7 +164,7 @@ impl Raft for RaftService {
             return Err(Status::resource_exhausted("disk full"));
         }
         let mut chunks = request.into_inner();
-        let truncated = || Status::invalid_argument("the snapshot ended early");
+        let truncated = || Status::invalid_argument("the snapshot stream ended prematurely");
         let first = chunks.message().await?.ok_or_else(truncated)?;
         self.check_cluster_version(Some(first.level), "a snapshot")?;
         let header: SnapshotHeader = parse(&Payload {
@@ -273,7 +275,7 @@ pub async fn serve_connection<S: PeerStream>(
         () = stop.cancelled() => {}
         result = connection => {
             if let Err(error) = result {
-                tracing::debug!(%error, "connection from a peer ended");
+                tracing::debug!(%error, "connection from a peer closed");
             }
         }
     }
@@ -302,13 +304,13 @@ pub fn serve_listener(
             let stream = match accepted {
                 Ok((stream, _)) => stream,
                 Err(error) => {
-                    tracing::warn!(%error, "accepting a peer");
+                    tracing::warn!(%error, "failed to accept a peer connection");
                     tokio::time::sleep(ACCEPT_BACKOFF).await;
                     continue;
                 }
             };
             if let Err(error) = stream.set_nodelay(true) {
-                tracing::debug!(%error, "setting up a connection from a peer");
+                tracing::debug!(%error, "failed to set TCP_NODELAY on a peer connection");
                 continue;
             }
             let (service, acceptor, stop) = (service.clone(), acceptor.clone(), stop.clone());
@@ -320,8 +322,8 @@ pub fn serve_listener(
                     .await
                 {
                     Ok(Ok(stream)) => serve_connection(service, stream, stop).await,
-                    Ok(Err(error)) => tracing::debug!(%error, "TLS from a peer"),
-                    Err(_) => tracing::debug!("TLS from a peer took too long"),
+                    Ok(Err(error)) => tracing::debug!(%error, "TLS handshake with a peer failed"),
+                    Err(_) => tracing::debug!("TLS handshake with a peer timed out"),
                 }
             });
         }

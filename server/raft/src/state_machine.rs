@@ -122,7 +122,9 @@ impl StateMachine {
         let mut outcome = None;
         self.engine
             .with_state(&mut |view| outcome = Some(self.transition(view, &entries)));
-        let outcome = outcome.ok_or_else(|| io::Error::other("the state was not lent"))??;
+        let outcome = outcome.ok_or_else(|| {
+            io::Error::other("the storage engine did not provide a view of the state")
+        })??;
 
         let mut state = self.state.clone();
         for (entry, _) in &entries {
@@ -193,8 +195,8 @@ impl StateMachine {
     fn decode_supported(&self, index: u64, proposal: &Proposal) -> io::Result<Command> {
         let unknown = |reason: String| {
             io::Error::other(format!(
-                "log entry {index} cannot be applied by this release, {reason}: start this server with the release that the \
-                 others run"
+                "this release cannot apply log entry {index}: {reason}; start this server with the release that \
+                 the other servers run"
             ))
         };
         let command = proposal
@@ -202,7 +204,7 @@ impl StateMachine {
             .map_err(|error| unknown(error.to_string()))?;
         match command.required_version() {
             version if version > self.max_cluster_version => Err(unknown(format!(
-                "for it is of level {version}, and this release knows levels up to {}",
+                "it requires cluster version {version}, but this release supports at most {}",
                 self.max_cluster_version
             ))),
             _ => Ok(command),
@@ -225,7 +227,7 @@ pub async fn await_callback<T: Send + 'static>(start: impl FnOnce(Done<T>)) -> i
     }));
     result
         .await
-        .unwrap_or_else(|_| Err(io::Error::other("the disk was closed")))
+        .unwrap_or_else(|_| Err(io::Error::other("the storage engine was closed")))
 }
 
 /// The snapshot that a checkpoint is: it says itself what it covers.

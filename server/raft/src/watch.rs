@@ -180,7 +180,9 @@ impl Watch {
         });
         match found {
             Some(page) => Ok(page?),
-            None => Err(WatchError::Storage("the state was not lent".into())),
+            None => Err(WatchError::Storage(
+                "the storage engine did not provide a view of the state".into(),
+            )),
         }
     }
 }

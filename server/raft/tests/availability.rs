@@ -68,7 +68,10 @@ async fn a_learner_is_promoted_only_once_it_has_caught_up() {
 
     fleet.start(2).await;
     leader.promote(2).await.unwrap();
-    until(&leader, "two voters", |status| status.voters == [1, 2]).await;
+    until(&leader, "there are two voters", |status| {
+        status.voters == [1, 2]
+    })
+    .await;
     drop(leader);
     fleet.kill_all().await;
 }
@@ -87,7 +90,10 @@ async fn a_removal_that_would_lose_the_quorum_is_rejected() {
     fleet.at(1).propose(put("/a", "1")).await.unwrap();
     fleet.at(1).remove(3).await.unwrap();
     fleet.at(1).remove(2).await.unwrap();
-    until(fleet.at(1), "one voter", |status| status.voters == [1]).await;
+    until(fleet.at(1), "there is one voter", |status| {
+        status.voters == [1]
+    })
+    .await;
     fleet.kill_all().await;
 }
 
@@ -97,9 +103,11 @@ async fn a_new_leader_reports_its_dead_predecessor_as_unresponsive() {
     let dead = fleet.leader().await;
     fleet.kill(dead).await;
     let leader = fleet.leader().await;
-    until(fleet.at(leader), "only it is silent", |status| {
-        status.unresponsive == [dead]
-    })
+    until(
+        fleet.at(leader),
+        "only the dead leader is reported as unresponsive",
+        |status| status.unresponsive == [dead],
+    )
     .await;
     fleet.kill_all().await;
 }

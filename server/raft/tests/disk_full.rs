@@ -38,7 +38,7 @@ impl Drop for Tmpfs {
         let unmounted = Command::new("umount").arg("-l").arg(&self.0).status();
         assert!(
             unmounted.is_ok_and(|status| status.success()),
-            "umount {:?}",
+            "failed to unmount {:?}",
             self.0
         );
     }
@@ -90,9 +90,11 @@ async fn full_disks_reject_writes_serve_reads_and_recover() {
     let follower = (1..=3).find(|id| *id != leader).unwrap();
     let other = 6 - leader - follower;
     fill(&fleet.path(follower), CRITICAL_FREE_BYTES);
-    until(fleet.at(follower), "the follower is full", |status| {
-        status.disk_full
-    })
+    until(
+        fleet.at(follower),
+        "the follower's disk is full",
+        |status| status.disk_full,
+    )
     .await;
     for n in 0..100 {
         fleet
@@ -120,9 +122,11 @@ async fn full_disks_reject_writes_serve_reads_and_recover() {
     assert!(took < Duration::from_millis(READ_MS), "{took:?}");
     // Two of three: no quorum could store it.
     fill(&fleet.path(other), CRITICAL_FREE_BYTES);
-    until(fleet.at(other), "the other is full", |status| {
-        status.disk_full
-    })
+    until(
+        fleet.at(other),
+        "the second follower's disk is full",
+        |status| status.disk_full,
+    )
     .await;
     let rejected = async {
         loop {
@@ -138,17 +142,19 @@ async fn full_disks_reject_writes_serve_reads_and_recover() {
     };
     let reason = tokio::time::timeout(fleet::TIMEOUT, rejected)
         .await
-        .expect("a refusal");
+        .expect("a proposal should be rejected");
     assert!(reason.contains("leaves no quorum"), "{reason}");
     std::fs::remove_file(fleet.path(other).join("ballast")).unwrap();
-    until(fleet.at(other), "the other has space", |status| {
-        !status.disk_full
-    })
+    until(
+        fleet.at(other),
+        "the second follower has free space",
+        |status| !status.disk_full,
+    )
     .await;
 
     // The leader.
     fill(&fleet.path(leader), CRITICAL_FREE_BYTES);
-    until(fleet.at(leader), "the leader is full", |status| {
+    until(fleet.at(leader), "the leader's disk is full", |status| {
         status.disk_full
     })
     .await;
@@ -167,7 +173,7 @@ async fn full_disks_reject_writes_serve_reads_and_recover() {
     // Space returns, but not to the leader: somebody else leads, and nobody who writes notices.
     std::fs::remove_file(fleet.path(follower).join("ballast")).unwrap();
     let has_space = |status: &ReplicaStatus| !status.disk_full;
-    until(fleet.at(follower), "has space", has_space).await;
+    until(fleet.at(follower), "the follower has free space", has_space).await;
     let written = async {
         // Until the leader hears of it, it knows nobody who could lead.
         while let Err(ProposeError::DiskFull(_)) = fleet.at(other).propose(put("/moved", "1")).await
@@ -177,11 +183,16 @@ async fn full_disks_reject_writes_serve_reads_and_recover() {
     };
     tokio::time::timeout(fleet::TIMEOUT, written)
         .await
-        .expect("a write");
+        .expect("a write should succeed after the leader transfer");
     assert_ne!(fleet.leader().await, leader);
     assert_eq!(value(fleet.at(other), "/moved").unwrap(), "1");
     std::fs::remove_file(fleet.path(leader).join("ballast")).unwrap();
-    until(fleet.at(leader), "has space", has_space).await;
+    until(
+        fleet.at(leader),
+        "the former leader has free space",
+        has_space,
+    )
+    .await;
     fleet
         .at(follower)
         .propose(put("/after", "3"))
@@ -220,7 +231,7 @@ fn a_disk_that_is_full_to_the_last_byte_is_an_error() {
     persist(&engine).unwrap();
     fill(&store, 0);
     let failed = (1..100_000).find(|number| write(&engine, *number).is_err());
-    let failed = failed.expect("a write fails");
+    let failed = failed.expect("a write should fail");
     write(&engine, failed).unwrap_err();
     persist(&engine).unwrap_err();
     std::fs::remove_file(store.join("ballast")).unwrap();

@@ -38,7 +38,9 @@ async fn assert_recovered(
     replica.propose(create("/later", "x")).await.unwrap();
     // Somebody had seen a little more than there is.
     let watch = replica.watch("/".into(), "0".into(), last_revision + 10);
-    let error = watch.err().expect("a watch from a history that is gone");
+    let error = watch
+        .err()
+        .expect("a watch that resumes from the discarded history should fail");
     assert!(matches!(error, RangeError::Compacted { .. }), "{error}");
 }
 
@@ -77,7 +79,7 @@ async fn recovers_from_the_last_survivor() {
         fleet.at(1).propose(put).await.unwrap();
     }
     let last_revision = fleet.at(1).revision();
-    until(fleet.at(2), "all of it", |status| {
+    until(fleet.at(2), "server 2 has applied all writes", |status| {
         status.revision == last_revision
     })
     .await;

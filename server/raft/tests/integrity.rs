@@ -86,19 +86,25 @@ async fn truncate_every_file(store: &Path, id: u64, clean_shutdown: bool) {
             let path = damaged.path().join(path.strip_prefix(store).unwrap());
             std::fs::write(&path, &bytes[..length]).unwrap();
             let before = contents(damaged.path());
-            let case = format!("{name} cut to {length} of {} bytes", bytes.len());
+            let case = format!("{name} truncated to {length} of {} bytes", bytes.len());
             match open(damaged.path(), id).await {
                 Err(error) => {
                     rejections += 1;
                     assert!(!is_optional(&path), "{case}: {error}");
                     let after = contents(damaged.path());
                     let names: Vec<_> = after.keys().collect();
-                    assert!(before == after, "{case}: {error}: now there are {names:?}");
+                    assert!(
+                        before == after,
+                        "{case}: the store was modified after {error}; its files are {names:?}"
+                    );
                     assert!(error.to_string().contains("damaged"), "{case}: {error}");
                 }
                 Ok(opened) => {
                     let end_of_log = name.ends_with(".log") && !clean_shutdown;
-                    assert!(end_of_log || is_optional(&path), "{case}: opened");
+                    assert!(
+                        end_of_log || is_optional(&path),
+                        "{case}: the store should have been rejected"
+                    );
                     prefixes += u64::from(end_of_log);
                     let revision = opened.revision();
                     assert!(revision <= replica.revision(), "{case}");
@@ -152,7 +158,10 @@ async fn populate(store: &Path) -> std::sync::Arc<Replica> {
         let put = create(format!("/{number}"), value);
         replica.propose(put).await.unwrap();
     }
-    until(&replica, "a snapshot", |status| status.purged_index > 0).await;
+    until(&replica, "the log is purged after a snapshot", |status| {
+        status.purged_index > 0
+    })
+    .await;
     replica
 }
 
@@ -169,7 +178,7 @@ async fn a_store_of_another_owner_is_rejected() {
     let store = TempDir::new().unwrap();
     let replica = populate(store.path()).await;
     let error = open(store.path(), 1).await.err().unwrap().to_string();
-    assert!(error.contains("has it open already"), "{error}");
+    assert!(error.contains("already open in this process"), "{error}");
     let after = replica.propose(create("/after", "")).await;
     after.unwrap();
     close(replica, store.path()).await;
@@ -182,9 +191,14 @@ async fn a_store_of_another_owner_is_rejected() {
             "\"this\"",
             "\"other\"",
             1,
-            "of another cluster (other; this server is of this)",
+            "belongs to another cluster (other; this server belongs to this)",
         ),
-        ("", "", 2, "of another server (id 1; this one is 2)"),
+        (
+            "",
+            "",
+            2,
+            "belongs to another server (id 1; this server is 2)",
+        ),
     ] {
         let changed = text.replacen(from, to, 1);
         std::fs::write(&metadata_path, &changed).unwrap();
@@ -214,7 +228,7 @@ async fn a_store_of_a_newer_release_is_rejected_without_its_metadata() {
     fleet.start(1).await;
     let members = BTreeMap::from([(1, fleet.members[&1].clone())]);
     fleet.at(1).initialize(members).await.unwrap();
-    until(fleet.at(1), "the level", |status| {
+    until(fleet.at(1), "cluster version 3 is finalized", |status| {
         status.cluster_version == 3
     })
     .await;

@@ -89,7 +89,10 @@ fn crashed_after(count: usize, bytes: usize) -> Image {
 fn open_as(image: &Image, owner: &Owner) -> Result<usize, String> {
     let store = restore(image);
     let engine = RocksEngine::open(store.path(), owner).map_err(|error| {
-        assert!(image_of(store.path()) == *image, "changed after: {error}");
+        assert!(
+            image_of(store.path()) == *image,
+            "the rejected store was modified; the error was: {error}"
+        );
         error.to_string()
     })?;
     let mut count = 0;

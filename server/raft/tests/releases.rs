@@ -118,9 +118,11 @@ impl Cluster {
 
     async fn wait_for_version(&self, level: u32) {
         for server in self.running.values() {
-            until(&server.replica, "the level", |status| {
-                status.cluster_version == level
-            })
+            until(
+                &server.replica,
+                "the cluster version is finalized",
+                |status| status.cluster_version == level,
+            )
             .await;
         }
     }
@@ -212,7 +214,7 @@ async fn a_server_without_support_for_the_cluster_version_is_not_added() {
     fleet.start(1).await;
     let members = BTreeMap::from([(1, fleet.members[&1].clone())]);
     fleet.at(1).initialize(members).await.unwrap();
-    until(fleet.at(1), "the level", |status| {
+    until(fleet.at(1), "cluster version 2 is finalized", |status| {
         status.cluster_version == 2
     })
     .await;
@@ -221,11 +223,11 @@ async fn a_server_without_support_for_the_cluster_version_is_not_added() {
     let second = fleet.members[&2].clone();
     let rejected = fleet.at(1).add_learner(2, second.clone()).await;
     let MembershipError::Rejected(reason) = rejected.unwrap_err() else {
-        panic!("it was not refused");
+        panic!("the server should have been rejected");
     };
-    let expected = "agreed on level 2, and the release that s2";
+    let expected = "the cluster version is 2, but the release on s2";
     assert!(
-        reason.contains(expected) && reason.contains("no more than level 1"),
+        reason.contains(expected) && reason.contains("at most cluster version 1"),
         "{reason}"
     );
     assert!(!fleet.at(1).status().members.contains_key(&2));
@@ -235,7 +237,7 @@ async fn a_server_without_support_for_the_cluster_version_is_not_added() {
     fleet.start(2).await;
     let added = tokio::time::timeout(TIMEOUT, fleet.at(1).add_learner(2, second)).await;
     added.unwrap().unwrap();
-    until(fleet.at(2), "the level", |status| {
+    until(fleet.at(2), "cluster version 2 is finalized", |status| {
         status.cluster_version == 2
     })
     .await;

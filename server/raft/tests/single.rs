@@ -51,7 +51,7 @@ async fn restart_loses_nothing() {
     };
     tokio::time::timeout(TIMEOUT, purging)
         .await
-        .expect("the log is dropped");
+        .expect("timed out waiting for a log purge");
     let again = fleet.at(1).initialize(fleet.members.clone()).await;
     assert_eq!(again, Err(trireme_raft::MembershipError::Initialized));
 }
@@ -68,7 +68,7 @@ async fn a_new_cluster_starts_at_the_highest_cluster_version() {
         }
         let started = async { while !fleet.at(1).start_at_max_cluster_version().await {} };
         let started = tokio::time::timeout(TIMEOUT, started).await;
-        started.expect("it begins");
+        started.expect("timed out setting the initial cluster version");
         assert_eq!(fleet.at(1).cluster_version(), level);
     }
 }
@@ -105,7 +105,7 @@ async fn the_log_is_bounded_by_its_bytes() {
     };
     tokio::time::timeout(TIMEOUT, purging)
         .await
-        .expect("the log is dropped");
+        .expect("timed out waiting for a log purge");
     let before = fleet.at(1).digest().unwrap();
     fleet.kill(1).await;
     fleet.start(1).await;
@@ -148,7 +148,12 @@ async fn overwritten_values_free_their_disk_space() {
         }
     };
     let freed = tokio::time::timeout(TIMEOUT, freed).await;
-    freed.unwrap_or_else(|_| panic!("{} MiB are left", size(&fleet.path(1)) >> 20));
+    freed.unwrap_or_else(|_| {
+        panic!(
+            "disk space was not reclaimed: {} MiB are still in use",
+            size(&fleet.path(1)) >> 20
+        )
+    });
     let before = fleet.at(1).digest().unwrap();
     fleet.kill(1).await;
     fleet.start(1).await;
@@ -301,7 +306,7 @@ async fn a_full_disk_rejects_writes_and_recovers() {
         .unwrap();
     replica.propose(put("/a", "1")).await.unwrap();
     free.store(1 << 20, Ordering::SeqCst);
-    until(&replica, "is full", |status| status.disk_full).await;
+    until(&replica, "the disk is full", |status| status.disk_full).await;
     match replica.propose(put("/a", "2")).await {
         Err(ProposeError::DiskFull(reason)) => assert!(reason.contains("64 MiB"), "{reason}"),
         other => panic!("{other:?}"),
@@ -309,7 +314,10 @@ async fn a_full_disk_rejects_writes_and_recovers() {
     replica.read_barrier().await.unwrap();
     assert_eq!(value(&replica, "/a").unwrap(), "1");
     free.store(u64::MAX, Ordering::SeqCst);
-    until(&replica, "has space", |status| !status.disk_full).await;
+    until(&replica, "the disk has free space", |status| {
+        !status.disk_full
+    })
+    .await;
     replica.propose(put("/a", "3")).await.unwrap();
     assert_eq!(value(&replica, "/a").unwrap(), "3");
     let huge = put("/a", vec![0; trireme_raft::MAX_COMMAND_BYTES]);

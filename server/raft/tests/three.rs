@@ -112,12 +112,12 @@ async fn a_follower_far_behind_gets_a_snapshot() {
             .await
             .unwrap();
     }
-    until(fleet.at(leader), "purged the log", |status| {
+    until(fleet.at(leader), "the log is purged", |status| {
         status.purged_index > 200
     })
     .await;
     fleet.start(behind).await;
-    until(fleet.at(behind), "installed a snapshot", |status| {
+    until(fleet.at(behind), "a snapshot is installed", |status| {
         status.snapshot_index > 200
     })
     .await;
@@ -139,7 +139,7 @@ async fn a_follower_far_behind_gets_a_snapshot() {
     fleet.start(4).await;
     let member = fleet.members[&4].clone();
     fleet.at(behind).add_learner(4, member).await.unwrap();
-    until(fleet.at(4), "installed a snapshot", |status| {
+    until(fleet.at(4), "a snapshot is installed", |status| {
         status.snapshot_index > 200
     })
     .await;
@@ -168,12 +168,12 @@ async fn members_are_added_and_removed() {
         .add_learner(4, member.clone())
         .await
         .unwrap();
-    until(fleet.at(1), "knows the learner", |status| {
+    until(fleet.at(1), "the learner is a member", |status| {
         status.learners == [4]
     })
     .await;
     fleet.at(leader).promote(4).await.unwrap();
-    until(fleet.at(1), "has four voters", |status| {
+    until(fleet.at(1), "there are four voters", |status| {
         status.voters == [1, 2, 3, 4]
     })
     .await;
@@ -242,8 +242,8 @@ async fn collect(replica: &Arc<Replica>, after: u64, until: u64) -> Vec<WatchBat
     while watch.revision() < until {
         let batch = tokio::time::timeout(TIMEOUT, watch.next())
             .await
-            .expect("an event in time");
-        let batch = batch.expect("the watch goes on").unwrap();
+            .expect("timed out waiting for a watch event");
+        let batch = batch.expect("the watch should still be open").unwrap();
         if !batch.events.is_empty() {
             seen.push(batch);
         }
@@ -327,7 +327,9 @@ async fn a_server_without_quorum_fails_fast() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(limit, lost).await.expect("it is lost");
+    tokio::time::timeout(limit, lost)
+        .await
+        .expect("the server should detect the loss of quorum");
     let start = tokio::time::Instant::now();
     fleet.at(left).propose(put("/a", "1")).await.unwrap_err();
     fleet.at(left).read_barrier().await.unwrap_err();
@@ -350,19 +352,23 @@ async fn a_leader_reports_unresponsive_peers() {
     let mut fleet = Fleet::of_three(timing).await;
     let leader = fleet.leader().await;
     let lost = (1..=3).find(|id| *id != leader).unwrap();
-    until(fleet.at(leader), "all have responded", |status| {
+    until(fleet.at(leader), "all peers have responded", |status| {
         status.unresponsive.is_empty()
     })
     .await;
     fleet.kill(lost).await;
-    until(fleet.at(leader), "it is silent", |status| {
-        status.unresponsive == [lost]
-    })
+    until(
+        fleet.at(leader),
+        "the killed peer is reported as unresponsive",
+        |status| status.unresponsive == [lost],
+    )
     .await;
     fleet.start(lost).await;
-    until(fleet.at(leader), "it answers again", |status| {
-        status.unresponsive.is_empty()
-    })
+    until(
+        fleet.at(leader),
+        "the restarted peer responds again",
+        |status| status.unresponsive.is_empty(),
+    )
     .await;
     fleet.kill_all().await;
 }

@@ -288,7 +288,7 @@ fn validate(txn: &Txn) -> Result<(), String> {
     ] {
         if count > MAX_TXN_OPERATIONS {
             return Err(format!(
-                "{count} {what} in a transaction; at most {MAX_TXN_OPERATIONS}"
+                "the transaction has {count} {what}; the limit is {MAX_TXN_OPERATIONS}"
             ));
         }
     }
@@ -304,11 +304,11 @@ fn validate(txn: &Txn) -> Result<(), String> {
         });
     for key in compared.chain(touched) {
         if key.is_empty() {
-            return Err("an empty key".into());
+            return Err("the transaction contains an empty key".into());
         }
         if key.len() > MAX_KEY_BYTES {
             return Err(format!(
-                "a key of {} bytes; at most {MAX_KEY_BYTES}",
+                "a key of {} bytes exceeds the limit of {MAX_KEY_BYTES}",
                 key.len()
             ));
         }

@@ -24,11 +24,11 @@ const GET: u8 = 3;
 /// The bytes are no command, or one of a later version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CodecError {
-    #[error("a command is cut short")]
+    #[error("the command is truncated")]
     Short,
-    #[error("a command has {0} bytes too many")]
+    #[error("the command has {0} trailing bytes")]
     Long(usize),
-    #[error("a command has a part of kind {0}, which this release does not know")]
+    #[error("the command contains tag {0}, which this release does not support")]
     Unknown(u8),
 }
 

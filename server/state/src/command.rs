@@ -155,6 +155,6 @@ pub enum RangeError {
         requested: Revision,
         newest: Revision,
     },
-    #[error("reading the store: {0}")]
+    #[error("failed to read the store: {0}")]
     Storage(String),
 }

@@ -351,7 +351,10 @@ mod tests {
         let mut previous = Bytes::new();
         for key in keys {
             let bound = history_bound(key);
-            assert!(previous < bound, "{previous:?} before {bound:?}");
+            assert!(
+                previous < bound,
+                "{previous:?} should sort before {bound:?}"
+            );
             for revision in [0, 1, 255, 256, u64::MAX] {
                 let store_key = history_key(key, revision);
                 assert!(previous < store_key && bound < store_key);

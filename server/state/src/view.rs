@@ -9,7 +9,7 @@ use bytes::Bytes;
 /// The store cannot be read, or holds what this program did not write.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StateError {
-    #[error("reading the store: {0}")]
+    #[error("failed to read the store: {0}")]
     Storage(String),
     #[error("the store holds a malformed record: {what} at \"{}\"", .key.escape_ascii())]
     Corrupt { what: &'static str, key: Bytes },

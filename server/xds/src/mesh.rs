@@ -122,7 +122,9 @@ impl MeshSource {
         for (kind, change) in batch {
             match state.mesh.update(kind, change) {
                 Ok(invalidation) => all.merge(invalidation),
-                Err(error) => tracing::warn!(%error, "an object of the mesh cannot be understood"),
+                Err(error) => {
+                    tracing::warn!(%error, "failed to parse a mesh object; ignoring the change")
+                }
             }
         }
         if !all.is_empty() {
@@ -226,14 +228,14 @@ impl MeshSource {
         let state = self.shared.read();
         if !state.complete {
             return Err(SourceError::NotReady(
-                "this server has not read the cluster's objects yet; try again".to_owned(),
+                "the server has not finished loading the cluster's objects; retry later".to_owned(),
             ));
         }
         let workload = state.mesh.workload(node);
         let workload = workload.map_err(|error| SourceError::Node(error.to_string()))?;
         if !is_authenticated_as(&state.mesh, &workload, principal.as_ref()) {
             return Err(SourceError::NotReady(format!(
-                "this server has not seen pod {} with the client's service account yet; try again",
+                "the server has not yet observed pod {} with the client's service account; retry later",
                 workload.key()
             )));
         }

@@ -80,7 +80,7 @@ impl Ads {
     ) -> Result<Responses<W>, Status> {
         let slot = self.streams.clone().try_acquire_owned().map_err(|_| {
             Status::resource_exhausted(format!(
-                "this server serves {MAX_STREAMS} streams of configuration already"
+                "the server has reached its limit of {MAX_STREAMS} xDS streams"
             ))
         })?;
         let (_, extensions, requests) = request.into_parts();
@@ -231,11 +231,11 @@ impl<W: Wire> OpenStream<W> {
                     Ok(Some(request)) => self.handle_request(&request).err(),
                     Ok(None) | Err(_) => return None,
                 },
-                is_open = changed => (!is_open).then(|| Status::unavailable("the source of configuration has ended")),
+                is_open = changed => (!is_open).then(|| Status::unavailable("the configuration source has shut down")),
                 () = tokio::time::sleep_until(self.expires.min(deadline)) => Some(Status::unavailable(
-                    "this stream is old; connect again to prove the identity again",
+                    "the stream has reached its maximum age; reconnect to authenticate again",
                 )),
-                () = self.ads.closing.cancelled() => Some(Status::unavailable("the server is stopping")),
+                () = self.ads.closing.cancelled() => Some(Status::unavailable("the server is shutting down")),
             };
             if let Some(failure) = failure {
                 self.ended = true;
@@ -281,7 +281,7 @@ impl<W: Wire> OpenStream<W> {
 
     fn connect(&mut self, node: Option<&Node>) -> Result<(), Status> {
         let node = node.ok_or_else(|| {
-            Status::invalid_argument("the first request of a stream must carry the node")
+            Status::invalid_argument("the first request on a stream must include the node")
         })?;
         (self.ads.admit)(&self.extensions, node)?;
         let workload = self
@@ -310,7 +310,7 @@ impl<W: Wire> OpenStream<W> {
         tracing::debug!(
             node = node.id,
             protocol = W::PROTOCOL.as_str(),
-            "a workload has connected"
+            "workload connected"
         );
         Ok(())
     }

@@ -32,9 +32,9 @@ impl Protocol {
 /// Why a stream is ended.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SessionError {
-    #[error("subscribed to {count} names of {kind}; at most {MAX_NAMES} are served on one stream")]
+    #[error("subscribed to {count} {kind} resource names, but the limit per stream is {MAX_NAMES}")]
     TooManyNames { kind: Kind, count: usize },
-    #[error("nonce {0:?} is not one of this server's")]
+    #[error("nonce {0:?} was not issued by this server")]
     Nonce(String),
 }
 
@@ -305,7 +305,7 @@ fn nonce(text: &str) -> Result<u64, SessionError> {
 
 fn nack_message(status: &rpc::Status) -> String {
     if status.message.is_empty() {
-        format!("refused with code {} and no message", status.code)
+        format!("rejected with code {} and no message", status.code)
     } else {
         status.message.clone()
     }

@@ -324,7 +324,11 @@ mod tests {
         for _ in 0..=MAX_RETAINED_CHANGES {
             log.record("c".into());
         }
-        assert_eq!(log.since(before), None, "too long ago");
+        assert_eq!(
+            log.since(before),
+            None,
+            "the generation should have been dropped from the log"
+        );
         let last = log.generation() - 1;
         assert_eq!(log.since(last), Some(vec!["c".into()]));
         log.record_all();

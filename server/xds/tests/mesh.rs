@@ -20,7 +20,9 @@ use trireme_xds_server::{MeshSource, Resource, Source, Workload};
 
 fn kind(name: &str) -> &'static kinds::Kind {
     let mut known = Mesh::watched().iter().copied();
-    known.find(|kind| kind.kind() == name).expect("a kind")
+    known
+        .find(|kind| kind.kind() == name)
+        .expect("the kind should be watched")
 }
 
 fn node() -> Node {
@@ -135,9 +137,9 @@ impl Objects {
         let mut mesh = Mesh::new();
         for ((name, _), object) in &self.objects {
             let result = mesh.update(kind(name), Change::Upsert(object.clone()));
-            result.expect("our own objects are understood");
+            result.expect("the object should be well-formed");
         }
-        let workload = mesh.workload(&node()).expect("a sidecar");
+        let workload = mesh.workload(&node()).expect("the node ID should be valid");
         let names = match kind_of {
             Kind::Cluster | Kind::Listener => Subscription::All,
             other => Subscription::Names(client.subscribed(other)),
@@ -149,7 +151,7 @@ impl Objects {
 
 /// Names that a cluster or listener refers to, as our proxy reads it.
 fn refers(resource: &Resource) -> Vec<String> {
-    match parse::resource(&resource.body).expect("our own reader accepts what our mesh makes") {
+    match parse::resource(&resource.body).expect("the proxy should accept the generated resource") {
         parse::Parsed::Cluster(cluster) if cluster.kind == ClusterKind::Eds => {
             vec![cluster.endpoints_name().to_string()]
         }
@@ -177,7 +179,8 @@ fn drain(client: &mut Client, workload: &Arc<dyn Workload>) -> usize {
         for response in client.drain(view) {
             sent += response.resources.len();
             for resource in &response.resources {
-                parse::resource(&resource.body).expect("our own reader accepts it");
+                parse::resource(&resource.body)
+                    .expect("the proxy should accept the generated resource");
             }
         }
     });
@@ -214,9 +217,9 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(60))]
 
     #[test]
-    fn both_protocols_end_where_a_mesh_from_scratch_begins(events in prop::collection::vec(event(), 1..25)) {
+    fn both_protocols_converge_to_a_fresh_mesh(events in prop::collection::vec(event(), 1..25)) {
         let mut objects = Objects::new();
-        let workload = objects.source.workload(&node()).expect("a workload");
+        let workload = objects.source.workload(&node()).expect("the source should accept the node");
         let mut clients = [Protocol::Delta, Protocol::StateOfTheWorld]
             .map(|protocol| Client::reading(protocol, refers));
         for client in &mut clients {
@@ -262,7 +265,10 @@ fn endpoint_change_sends_only_that_service() {
             objects.put(object);
         }
     }
-    let workload = objects.source.workload(&node()).expect("a workload");
+    let workload = objects
+        .source
+        .workload(&node())
+        .expect("the source should accept the node");
     let mut client = Client::reading(Protocol::Delta, refers);
     client.connect();
     drain(&mut client, &workload);

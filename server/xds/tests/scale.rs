@@ -18,7 +18,9 @@ use trireme_xds_server::{MeshSource, Resource, Source, Workload};
 
 fn kind(name: &str) -> &'static kinds::Kind {
     let mut known = Mesh::watched().iter().copied();
-    known.find(|kind| kind.kind() == name).expect("a kind")
+    known
+        .find(|kind| kind.kind() == name)
+        .expect("the kind should be watched")
 }
 
 fn put(source: &MeshSource, objects: Vec<Value>) {
@@ -121,7 +123,9 @@ fn members(source: &MeshSource, count: usize) -> Vec<Member> {
         };
         let mut member = Member {
             client: Client::reading(Protocol::Delta, refers),
-            workload: source.workload(&node).expect("a workload"),
+            workload: source
+                .workload(&node)
+                .expect("the source should accept the node"),
         };
         member.client.connect();
         member.drain();
@@ -169,7 +173,7 @@ fn endpoint_change_cost_is_independent_of_service_count() {
     let least = |services| (0..3).map(|_| endpoint_change(services)).min().unwrap();
     let (few, many) = (least(100), least(2000));
     println!(
-        "one endpoint's change, to one workload that knows all: {few:?} at 100 services, {many:?} at 2,000 ({:.2}x)",
+        "endpoint change for one unscoped workload: {few:?} at 100 services, {many:?} at 2,000 ({:.2}x)",
         many.as_secs_f64() / few.as_secs_f64()
     );
     // Trees are twice as deep and caches colder; twenty times the services would be twenty times.
@@ -189,8 +193,8 @@ fn sidecar() -> Value {
 
 #[test]
 fn route_change_reaches_100_workloads() {
-    time_route_change("that know all", &[]);
-    time_route_change("that know five services", &[sidecar()]);
+    time_route_change("without a Sidecar", &[]);
+    time_route_change("scoped to five services", &[sidecar()]);
 }
 
 fn time_route_change(description: &str, extra_objects: &[Value]) {
@@ -208,7 +212,8 @@ fn time_route_change(description: &str, extra_objects: &[Value]) {
         times.push(begin.elapsed());
     }
     println!(
-        "a VirtualService's change at 1,000 services: {:?} of one core until the last of 100 workloads {description} has it (median of 10)",
+        "VirtualService change at 1,000 services: {:?} of CPU time to update 100 workloads {description} (median \
+         of 10)",
         median(times)
     );
 }

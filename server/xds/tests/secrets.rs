@@ -182,7 +182,7 @@ fn rbac_grants_and_revokes_keys_on_an_open_stream() {
         fixture.source.reauthorize();
         assert!(
             generation() > before,
-            "the stream compares its secrets again"
+            "reauthorizing should make the stream compare its secrets again"
         );
         assert_eq!(has(&*sidecar, CLIENT_KEY), may_read);
         assert_eq!(has(&*external, SERVER_KEY), may_read);

@@ -42,7 +42,7 @@ fn client_receives_exactly_what_it_needs() {
         assert_eq!(endpoints.keys().collect::<Vec<_>>(), ["a", "b"]);
         assert!(
             client.next(&mut world).is_none(),
-            "{protocol:?}: all was sent"
+            "{protocol:?}: nothing should be left to send"
         );
     }
 }
@@ -96,12 +96,12 @@ fn clusters_are_added_before_and_removed_after_routes() {
         client.drain(&mut world);
         world.set_route("r0", "new");
         world.set_endpoints("new", 1);
-        let first = client.next(&mut world).expect("the new cluster");
+        let first = client.next(&mut world).expect("expected the new cluster");
         assert_eq!(first.kind, Kind::Cluster);
         assert!(first.removed.is_empty());
         assert!(
             client.next(&mut world).is_none(),
-            "{protocol:?}: routes wait until the cluster is taken in"
+            "{protocol:?}: routes should wait until the cluster is ACKed"
         );
         client.receive(&first, None);
         let kinds: Vec<Kind> = client
@@ -122,19 +122,31 @@ fn routes_wait_only_for_new_clusters() {
     client.drain(&mut world);
     world.set_cluster("a", 1);
     world.touch_route("r0");
-    let first = client.next(&mut world).expect("a cluster");
+    let first = client
+        .next(&mut world)
+        .expect("expected a cluster response");
     assert_eq!((first.kind, names(&first)), (Kind::Cluster, vec!["a"]));
     while let Some(response) = client.next(&mut world) {
-        assert_eq!(response.kind, Kind::Endpoint, "a is not acknowledged");
+        assert_eq!(
+            response.kind,
+            Kind::Endpoint,
+            "only endpoints may be sent until cluster a is ACKed"
+        );
         client.receive(&response, None);
     }
     // While that is under way, the route is led to a new cluster.
     world.set_route("r0", "b");
     client.receive(&first, None);
-    let second = client.next(&mut world).expect("a cluster");
+    let second = client
+        .next(&mut world)
+        .expect("expected a cluster response");
     assert_eq!((second.kind, names(&second)), (Kind::Cluster, vec!["b"]));
     while let Some(response) = client.next(&mut world) {
-        assert_eq!(response.kind, Kind::Endpoint, "b is not acknowledged");
+        assert_eq!(
+            response.kind,
+            Kind::Endpoint,
+            "only endpoints may be sent until cluster b is ACKed"
+        );
         client.receive(&response, None);
     }
     client.receive(&second, None);
@@ -143,13 +155,21 @@ fn routes_wait_only_for_new_clusters() {
 
     // Under way, and another comes that cannot be sent yet.
     world.set_cluster("b", 1);
-    let third = client.next(&mut world).expect("a cluster");
+    let third = client
+        .next(&mut world)
+        .expect("expected a cluster response");
     client.receive(&third, None);
     world.set_cluster("b", 2);
-    let fourth = client.next(&mut world).expect("a cluster");
+    let fourth = client
+        .next(&mut world)
+        .expect("expected a cluster response");
     world.set_route("r0", "c");
     while let Some(response) = client.next(&mut world) {
-        assert_eq!(response.kind, Kind::Endpoint, "c is not sent yet");
+        assert_eq!(
+            response.kind,
+            Kind::Endpoint,
+            "only endpoints may be sent until cluster c is sent"
+        );
         client.receive(&response, None);
     }
     client.receive(&fourth, None);
@@ -157,14 +177,18 @@ fn routes_wait_only_for_new_clusters() {
 
     // One that changes all the time keeps nothing away.
     world.set_cluster("c", 1);
-    let fifth = client.next(&mut world).expect("a cluster");
+    let fifth = client
+        .next(&mut world)
+        .expect("expected a cluster response");
     while let Some(response) = client.next(&mut world) {
         client.receive(&response, None);
     }
     world.touch_route("r0");
     world.set_cluster("c", 2);
     client.receive(&fifth, None);
-    let sixth = client.next(&mut world).expect("a cluster");
+    let sixth = client
+        .next(&mut world)
+        .expect("expected a cluster response");
     assert_eq!(sixth.kind, Kind::Cluster);
     let mut kinds = Vec::new();
     while let Some(response) = client.next(&mut world) {
@@ -196,7 +220,7 @@ fn slow_client_has_one_response_in_flight_per_type() {
         assert_eq!(
             rest.len(),
             2,
-            "{protocol:?}: what changed meanwhile, at once"
+            "{protocol:?}: intermediate changes should be coalesced"
         );
         assert_eq!(client.held(Kind::Endpoint), world.expected(Kind::Endpoint));
     }
@@ -211,7 +235,7 @@ fn nack_is_recorded_and_not_resent() {
         client.drain(&mut world);
         let before = client.status(Kind::Route).version;
         world.set_route_text("r0", "a", "bad");
-        let response = client.next(&mut world).expect("the route");
+        let response = client.next(&mut world).expect("expected a route response");
         client.receive(&response, Some("virtual_hosts[0]: no"));
         assert!(client.next(&mut world).is_none(), "{protocol:?}");
         let status = client.status(Kind::Route);
@@ -219,7 +243,7 @@ fn nack_is_recorded_and_not_resent() {
         assert_eq!(status.error, "virtual_hosts[0]: no");
         assert_eq!(
             status.version, before,
-            "what is in force is what was accepted"
+            "the active version should be the last one ACKed"
         );
         // A cluster that only the refused routes do not need stays with the client.
         world.set_route_text("r0", "b", "bad too");
@@ -295,7 +319,9 @@ fn missing_resource_is_reported_once() {
     session
         .on_delta(&request(&["a", "absent"], &[], ""))
         .expect("valid");
-    let sent = world.next(&mut session).expect("both answers");
+    let sent = world
+        .next(&mut session)
+        .expect("expected a response for both names");
     assert_eq!(names(&sent), ["a"]);
     assert_eq!(sent.removed, ["absent".into()]);
     session
@@ -310,9 +336,14 @@ fn missing_resource_is_reported_once() {
         .on_delta(&request(&[], &["a"], &sent.nonce.to_string()))
         .expect("valid");
     world.set_endpoints("a", 9);
-    assert!(world.next(&mut session).is_none(), "nobody is subscribed");
+    assert!(
+        world.next(&mut session).is_none(),
+        "nothing should be sent after unsubscribing"
+    );
     world.set_endpoints("absent", 1);
-    let sent = world.next(&mut session).expect("it is there now");
+    let sent = world
+        .next(&mut session)
+        .expect("expected the newly created resource");
     assert_eq!(names(&sent), ["absent"]);
 }
 
@@ -370,7 +401,7 @@ fn stale_nonces_are_ignored() {
         .on_request(&request(&["a"], &first.nonce.to_string()))
         .expect("valid");
     world.set_endpoints("a", 2);
-    let second = world.next(&mut session).expect("a again");
+    let second = world.next(&mut session).expect("expected an update for a");
     // Written before the second arrived: it must not count as its answer, nor end what was asked.
     session
         .on_request(&request(&[], &first.nonce.to_string()))
@@ -428,7 +459,9 @@ fn unsupported_types_are_ignored() {
         type_url: "type.googleapis.com/envoy.service.runtime.v3.Runtime".into(),
         ..DiscoveryRequest::default()
     };
-    session.on_request(&request).expect("passed over");
+    session
+        .on_request(&request)
+        .expect("unsupported types should be ignored");
     assert!(world.next(&mut session).is_none());
 }
 
@@ -513,7 +546,7 @@ proptest! {
     /// and on the way no route that the client has ever leads to a cluster that it does not have
     /// (the client checks it after every response).
     #[test]
-    fn every_history_ends_with_what_a_new_client_gets(events in prop::collection::vec(event(), 0..40)) {
+    fn every_history_converges(events in prop::collection::vec(event(), 0..40)) {
         let (delta, world) = run_events(Protocol::Delta, &events);
         let (whole, _) = run_events(Protocol::StateOfTheWorld, &events);
         for kind in [Kind::Cluster, Kind::Listener, Kind::Route, Kind::Endpoint] {

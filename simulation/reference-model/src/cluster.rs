@@ -251,7 +251,7 @@ impl World {
         let transition = self
             .view
             .update(kind, change)
-            .expect("the API stores what parses");
+            .expect("objects stored by the API should parse");
         for (index, controller) in self.controllers.iter().enumerate() {
             let before = transition.before.as_ref();
             let after = transition.after.as_ref();
@@ -305,7 +305,7 @@ impl World {
                         changed
                             || matches!(intent.action, Action::Record)
                             || self.is_superseded(intent),
-                        "a write that changes nothing: {intent:?}"
+                        "the controller made a no-op write: {intent:?}"
                     );
                     self.count_writes(intent.controller, u64::from(changed));
                     if let Some(event) = &intent.event {
@@ -393,7 +393,7 @@ impl World {
             assert_eq!(
                 format!("{plan:?}"),
                 format!("{again:?}"),
-                "not a function of its inputs"
+                "reconcile is not deterministic"
             );
         }
         self.view.record_recommendations(&key, &plan.recommended);
@@ -607,7 +607,10 @@ impl World {
             }
             check(self);
         }
-        panic!("no fixpoint: {:?}", self.queue);
+        panic!(
+            "the cluster did not converge; still queued: {:?}",
+            self.queue
+        );
     }
 
     /// Lets time pass, with heartbeats each second.
@@ -630,7 +633,7 @@ impl World {
         assert_eq!(
             self.writes,
             writes,
-            "a fixpoint writes nothing: {:?}",
+            "a resync after convergence should write nothing; last event: {:?}",
             self.events.last()
         );
     }

@@ -43,7 +43,8 @@ pub enum ScenarioError {
     #[error("{0}")]
     Step(String),
     #[error(
-        "a new leader after write {write} ends elsewhere:\n{crashed}\nwithout it:\n{undisturbed}"
+        "a leader change after write {write} ends in a different state:\n{crashed}\nwithout the leader \
+         change:\n{undisturbed}"
     )]
     Diverged {
         write: u64,
@@ -200,7 +201,7 @@ impl Scenario {
                     self.world.advance(SignedDuration::from_secs(seconds));
                     return Ok(Some(self.drain_writes()));
                 }
-                _ => return Err(format!("no such step: {line}")),
+                _ => return Err(format!("unknown step: {line}")),
             };
             self.world.log.clear();
             if let Err(rejection) = result {
@@ -222,7 +223,7 @@ impl Scenario {
         let found = self.world.get(kind, namespace, name);
         found
             .cloned()
-            .ok_or_else(|| format!("no {} {name}", kind.kind()))
+            .ok_or_else(|| format!("{} {name} not found", kind.kind()))
     }
 
     /// The controller's writes since the step began, those alike counted together.
@@ -250,7 +251,7 @@ impl Scenario {
 
 fn kind(api_version: &str, name: &str) -> Result<Kind, String> {
     let found = Kinds::built_in().find_kind(api_version, name).cloned();
-    found.ok_or_else(|| format!("no kind {name:?} in {api_version:?}"))
+    found.ok_or_else(|| format!("unknown kind {name:?} in {api_version:?}"))
 }
 
 /// A kind by what follows `get` in kubectl: `deployments.apps`.
@@ -258,7 +259,7 @@ fn kind_by_resource(resource: &str) -> Result<Kind, String> {
     let kinds = Kinds::built_in();
     let mut all = kinds.all().iter();
     let found = all.find(|kind| kind.group_resource() == resource).cloned();
-    found.ok_or_else(|| format!("no resource {resource:?}"))
+    found.ok_or_else(|| format!("unknown resource {resource:?}"))
 }
 
 /// A name without the part that was drawn.

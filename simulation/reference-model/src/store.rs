@@ -125,13 +125,13 @@ impl Naive {
                 };
                 let one = range(view, &one).map_err(|error| error.to_string())?;
                 let value = one.kvs.first().map(|kv| &kv.value);
-                check_equal("one key", &value, &Some(&entry.0))?;
+                check_equal("a single-key read", &value, &Some(&entry.0))?;
             }
             let page = range(view, &all(revision, 2)).map_err(|error| error.to_string())?;
             let rest = state.len().saturating_sub(2);
-            check_equal("a page", &page.kvs.len(), &state.len().min(2))?;
-            check_equal("more behind a page", &page.more, &(rest > 0))?;
-            check_equal("what is behind a page", &page.remaining, &(rest as u64))?;
+            check_equal("the length of a page", &page.kvs.len(), &state.len().min(2))?;
+            check_equal("`more` of a page", &page.more, &(rest > 0))?;
+            check_equal("`remaining` of a page", &page.remaining, &(rest as u64))?;
             // Nothing is longer than that, and the first key is taken whatever its length.
             for (limit_bytes, wanted) in [(usize::MAX, state.len()), (1, state.len().min(1))] {
                 let page = RangeRequest {
@@ -140,9 +140,17 @@ impl Naive {
                     ..all(revision, 0)
                 };
                 let page = range(view, &page).map_err(|error| error.to_string())?;
-                check_equal("a page by bytes", &page.kvs.len(), &wanted)?;
-                check_equal("more behind it", &page.more, &(wanted < state.len()))?;
-                check_equal("what is not counted", &page.remaining, &0)?;
+                check_equal(
+                    "the length of a size-limited page",
+                    &page.kvs.len(),
+                    &wanted,
+                )?;
+                check_equal(
+                    "`more` of a size-limited page",
+                    &page.more,
+                    &(wanted < state.len()),
+                )?;
+                check_equal("`remaining` when counting is skipped", &page.remaining, &0)?;
             }
         }
         (self.compacted..=self.revision())
@@ -186,7 +194,9 @@ impl Naive {
                 break;
             }
             if page.through <= at {
-                return Err(format!("events after {at} do not go on"));
+                return Err(format!(
+                    "reading events after revision {at} made no progress"
+                ));
             }
             at = page.through;
         }
@@ -202,5 +212,5 @@ fn check_equal<T: PartialEq + std::fmt::Debug>(
     if found == expected {
         return Ok(());
     }
-    Err(format!("{what}: {found:?} instead of {expected:?}"))
+    Err(format!("{what}: got {found:?}, expected {expected:?}"))
 }

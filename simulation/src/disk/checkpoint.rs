@@ -31,7 +31,7 @@ fn write_file(pairs: &KeyValueMap) -> Vec<u8> {
 }
 
 fn read_file(mut bytes: &[u8]) -> io::Result<KeyValueMap> {
-    let truncated = || io::Error::new(io::ErrorKind::UnexpectedEof, "a part of a checkpoint");
+    let truncated = || io::Error::new(io::ErrorKind::UnexpectedEof, "the checkpoint is truncated");
     let mut part = || -> io::Result<Option<Bytes>> {
         if bytes.is_empty() {
             return Ok(None);
@@ -120,7 +120,7 @@ impl IncomingCheckpoint for CheckpointReceiver {
         self.disk.inner().allocate(data.len() as u64)?;
         let bytes = self.files.entry(file.to_owned()).or_default();
         if bytes.len() as u64 != offset {
-            return Err(io::Error::other("parts of a checkpoint out of order"));
+            return Err(io::Error::other("checkpoint chunks arrived out of order"));
         }
         bytes.extend_from_slice(data);
         Ok(())

@@ -44,7 +44,7 @@ pub fn add_node(world: &mut World, name: &str, cores: &str) {
     node["status"]["addresses"] = json!([{"type": "InternalIP", "address": address}]);
     world
         .update_status(kinds::NODE, node)
-        .expect("the node is there");
+        .expect("the node should exist");
 }
 
 fn key(kind: &Kind, name: &str) -> ObjectKey {
@@ -65,7 +65,7 @@ impl UserAction {
             UserAction::Create(object) => {
                 let (version, name) = (meta::api_version(object), meta::kind(object));
                 let kind = Kinds::built_in().find_kind(version, name).cloned();
-                let kind = kind.ok_or_else(|| format!("no kind {version} {name}"))?;
+                let kind = kind.ok_or_else(|| format!("unknown kind {version} {name}"))?;
                 world.create(&kind, object.clone())
             }
             UserAction::Patch(kind, name, patch) => world.change(kind, &key(kind, name), patch),
@@ -119,7 +119,7 @@ impl UserAction {
 fn drain(world: &mut World, node: &str) -> Result<bool, String> {
     let cordon = json!({"spec": {"unschedulable": true}});
     let cordoned = world.change(kinds::NODE, &ObjectKey::cluster(node), &cordon);
-    cordoned.map_err(|rejection| format!("cordoning {node}: {rejection:?}"))?;
+    cordoned.map_err(|rejection| format!("failed to cordon {node}: {rejection:?}"))?;
     let pods = world.active_pods().into_iter();
     let pods = pods.filter(|pod| pod["spec"]["nodeName"] == node);
     let pods = pods.map(|pod| (meta::namespace(pod).to_owned(), meta::name(pod).to_owned()));
@@ -138,6 +138,6 @@ fn recycle_volumes(world: &mut World) {
     for name in released {
         let patch = json!({"spec": {"claimRef": null}});
         let emptied = world.change(kinds::PERSISTENT_VOLUME, &ObjectKey::cluster(name), &patch);
-        emptied.expect("a volume that is released may be emptied");
+        emptied.expect("clearing the claimRef of a Released volume should succeed");
     }
 }

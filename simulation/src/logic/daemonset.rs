@@ -84,7 +84,7 @@ fn bounds(random: &mut ChaCha8Rng) -> Bounds {
 /// Templates change before the last one is everywhere.
 pub fn rolled_out(random: &mut ChaCha8Rng) -> Workload {
     let bounds = bounds(random);
-    let mut workload = workload("a DaemonSet that is rolled out", bounds);
+    let mut workload = workload("DaemonSet rolling update", bounds);
     workload.nodes = random.random_range(2..=5);
     let mut newest = 1;
     for _ in 0..random.random_range(1..=3) {
@@ -106,7 +106,7 @@ pub fn rolled_out(random: &mut ChaCha8Rng) -> Workload {
 
 /// A node loses its power and is taken out, another one is tainted for a while, a new one comes.
 pub fn on_changing_nodes(random: &mut ChaCha8Rng) -> Workload {
-    let mut workload = workload("a DaemonSet on changing nodes", bounds(random));
+    let mut workload = workload("DaemonSet on changing nodes", bounds(random));
     workload.controllers = &[
         "daemonset-controller",
         "node-lifecycle-controller",

@@ -69,7 +69,7 @@ fn all_ready(app: &'static str, wanted: i64) -> Box<dyn Fn(&World) -> Result<Str
         match pods == wanted && ready == wanted {
             true => Ok(format!("{ready} pods of {app} are ready")),
             false => Err(format!(
-                "{ready} of {pods} pods of {app} are ready, {wanted} wanted"
+                "{ready} of {pods} pods of {app} are ready, expected {wanted}"
             )),
         }
     })
@@ -84,7 +84,7 @@ pub fn drained(random: &mut ChaCha8Rng) -> Workload {
         false => json!({"minAvailable": replicas - max_unavailable}),
     };
     let objects = vec![deployment("web", replicas, "100m"), budget("web", &rule)];
-    let mut workload = workload("a drained node", objects);
+    let mut workload = workload("node drain", objects);
     workload.controllers = &["disruption-controller", "replicaset-controller"];
     workload.late_writes = true;
     for node in ["n1", "n2"] {
@@ -121,7 +121,7 @@ pub fn preempted(random: &mut ChaCha8Rng) -> Workload {
         deployment("web", 2, "1"),
         budget("guarded", &json!({"maxUnavailable": 0})),
     ];
-    let mut workload = workload("pods that matter more", objects);
+    let mut workload = workload("preemption", objects);
     workload.cores = "2";
     for name in ["first", "second"] {
         let pod = json!({
@@ -168,7 +168,7 @@ pub fn limited(random: &mut ChaCha8Rng) -> Workload {
         "metadata": {"name": "all", "namespace": "default"},
         "spec": {"hard": {"pods": few.to_string(), "requests.cpu": "350m"}},
     });
-    let mut workload = workload("a namespace with a quota", vec![quota]);
+    let mut workload = workload("ResourceQuota", vec![quota]);
     workload.controllers = &["resourcequota-controller", "replicaset-controller"];
     let more = json!({"spec": {"hard": {"pods": "8", "requests.cpu": "800m"}}});
     workload.actions = vec![
@@ -227,7 +227,7 @@ pub fn autoscaled(random: &mut ChaCha8Rng) -> Workload {
         },
     });
     let objects = vec![deployment("web", min_replicas, "100m"), autoscaler];
-    let mut workload = workload("an autoscaled Deployment", objects);
+    let mut workload = workload("HorizontalPodAutoscaler", objects);
     workload.controllers = &["horizontal-pod-autoscaler", "deployment-controller"];
     workload.actions = vec![
         (UserAction::SetCpuUsage("web", 100), Pause::seconds(120)),
@@ -249,7 +249,7 @@ pub fn autoscaled(random: &mut ChaCha8Rng) -> Workload {
         // They go only once there were as many as may be.
         match now < highest && highest < max_replicas {
             true => Err(format!(
-                "there were never more than {highest} pods of {max_replicas}"
+                "scaled down after reaching only {highest} of {max_replicas} replicas"
             )),
             false => found,
         }

@@ -98,8 +98,10 @@ fn check_final_state(world: &World) -> Result<String, String> {
         grants.len(),
     );
     match found == (3, 2, 8) && grants.iter().all(|it| it.node != "n1") {
-        true => Ok("all lanes that work are in use".to_owned()),
-        false => Err(format!("{found:?} pods, pairs and grants: {grants:?}")),
+        true => Ok("all healthy lanes are in use".to_owned()),
+        false => Err(format!(
+            "unexpected counts of pods, paired pods and allocations {found:?}: {grants:?}"
+        )),
     }
 }
 
@@ -127,7 +129,7 @@ pub fn claimed(random: &mut ChaCha8Rng) -> Workload {
     let broken = slice_devices(json!([{"key": "broken", "effect": "NoExecute"}]));
     let mut soon = || Pause::steps(random.random_range(0..=60));
     Workload {
-        name: "pods that claim devices",
+        name: "DRA claims",
         controllers: &[
             "resource-claim-controller",
             "resource-claim-release-controller",

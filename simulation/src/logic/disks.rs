@@ -50,7 +50,7 @@ pub fn attached(random: &mut ChaCha8Rng) -> Workload {
         },
     });
     Workload {
-        name: "a disk for one node at a time",
+        name: "ReadWriteOnce volume attachment",
         controllers: &["attachdetach-controller"],
         nodes: 2,
         cores: CORES,
@@ -75,9 +75,9 @@ pub fn attached(random: &mut ChaCha8Rng) -> Workload {
         final_state: Box::new(|world| {
             let (nodes, ready) = (nodes(world), observe::ready(world, APP));
             match nodes == ["n1"] && ready == 1 {
-                true => Ok("the last pod has it".to_owned()),
+                true => Ok("the volume is attached for the last pod".to_owned()),
                 false => Err(format!(
-                    "{ready} pods are ready, and it is attached to {nodes:?}"
+                    "{ready} pods are ready, and the volume is attached to {nodes:?}"
                 )),
             }
         }),

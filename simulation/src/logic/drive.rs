@@ -204,10 +204,10 @@ fn run(
     });
     let name = workload.name;
     let action_error = users.error.map_or(Ok(()), Err);
-    results.check(&format!("{name}: the deeds of users"), action_error);
+    results.check(&format!("{name}: user actions are valid"), action_error);
     results.check(&format!("{name} with {at}"), monitor.result);
     let reached = end.clone().map(drop);
-    results.check(&format!("{name}: the end with {at}"), reached);
+    results.check(&format!("{name}: final state with {at}"), reached);
     let left = |kind: &&&Kind| !world.all(kind).is_empty();
     let left: Vec<&str> = workload
         .cleaned_kinds
@@ -217,11 +217,14 @@ fn run(
         .collect();
     let cleaned = match left.is_empty() && users.pending.is_empty() {
         true => Ok(()),
-        false => Err(format!("{left:?} are left, and {:?} to do", users.pending)),
+        false => Err(format!(
+            "objects of kinds {left:?} remain, and actions {:?} are pending",
+            users.pending
+        )),
     };
-    results.check(&format!("{name}: nothing stays behind with {at}"), cleaned);
+    results.check(&format!("{name}: cleanup completes with {at}"), cleaned);
     results.check(
-        &format!("{name}: no write after the end with {at}"),
+        &format!("{name}: no writes after convergence with {at}"),
         quiescent,
     );
     if crash_after.is_none() {
@@ -229,9 +232,9 @@ fn run(
         let idle: Vec<&&str> = workload.controllers.iter().filter(idle).collect();
         let driven = match idle.is_empty() {
             true => Ok(()),
-            false => Err(format!("{idle:?} had nothing to do")),
+            false => Err(format!("controllers {idle:?} wrote nothing")),
         };
-        results.check(&format!("{name}: its controllers are driven"), driven);
+        results.check(&format!("{name}: its controllers are exercised"), driven);
     }
     results.record_run(&format!("{name}, {at}"), &world);
     Run {
@@ -267,9 +270,12 @@ pub fn drive(workload: &Workload, random: &mut ChaCha8Rng, results: &mut Results
         if let (Ok(one), Ok(other)) = (&baseline.final_state, &crashed.final_state) {
             let same = match one == other {
                 true => Ok(()),
-                false => Err(format!("{other} and not {one}")),
+                false => Err(format!("got {other}, expected {one}")),
             };
-            let property = format!("{}: the same end after write {write}", workload.name);
+            let property = format!(
+                "{}: same final state with a crash after write {write}",
+                workload.name
+            );
             results.check(&property, same);
         }
         write += stride;

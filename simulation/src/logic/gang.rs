@@ -42,9 +42,9 @@ fn check_final_state(world: &World) -> Result<String, String> {
     let condition = group.map(|it| &it["status"]["conditions"][0]["status"]);
     let ready = observe::ready(world, GROUP);
     match ready == MIN_COUNT && condition.is_some_and(|it| it == "True") {
-        true => Ok(format!("{ready} pods have come together")),
+        true => Ok(format!("{ready} pods are scheduled together")),
         false => Err(format!(
-            "{ready} pods are ready, and the group says {condition:?}"
+            "{ready} pods are ready, and the PodGroup condition is {condition:?}"
         )),
     }
 }
@@ -64,7 +64,7 @@ pub fn placed_together(random: &mut ChaCha8Rng) -> Workload {
     let freed = UserAction::Delete(kinds::POD, "large");
     let actions = created.into_iter().chain([freed]);
     Workload {
-        name: "pods that come together",
+        name: "gang scheduling",
         controllers: &["pod-group-controller"],
         nodes: 2,
         cores: "2",

@@ -62,7 +62,7 @@ fn check_statuses(world: &World) -> Result<(), String> {
         if addresses(ingress) != wanted {
             let actual = addresses(ingress);
             return Err(format!(
-                "{name} says {actual:?} and is reached at {wanted:?}"
+                "Ingress {name} has addresses {actual:?}, expected {wanted:?}"
             ));
         }
     }
@@ -119,7 +119,10 @@ fn run(random: &mut ChaCha8Rng, world: &mut World) -> Result<(), String> {
     let more = plan(&mesh(world)?, world.now);
     match more.is_empty() {
         true => Ok(()),
-        false => Err(format!("there is always more to write: {:?}", more.intents)),
+        false => Err(format!(
+            "the Ingress status did not converge; pending writes: {:?}",
+            more.intents
+        )),
     }
 }
 
@@ -129,6 +132,6 @@ pub fn check_ingress_status(random: &mut ChaCha8Rng, results: &mut Results) {
     world.admission_plugins = true;
     world.machines = Some(Machines::default());
     let actual = run(random, &mut world);
-    results.check("Ingresses say where they are reached", actual);
+    results.check("Ingress statuses have the gateway's addresses", actual);
     results.record_run("Ingresses", &world);
 }

@@ -61,7 +61,7 @@ fn workload(name: &'static str, job: Value, task: Task) -> Workload {
 /// How the Job has ended, in words; where it has, and every pod that ended well is counted.
 fn outcome(world: &World) -> Result<String, String> {
     let job = world.get(kinds::JOB, "default", JOB);
-    let job = job.ok_or_else(|| "the Job is gone".to_owned())?;
+    let job = job.ok_or_else(|| "the Job does not exist".to_owned())?;
     let progress = observe::progress(world, JOB).unwrap_or_default();
     let Progress {
         succeeded,
@@ -72,15 +72,15 @@ fn outcome(world: &World) -> Result<String, String> {
     } = progress;
     if !observe::is_finished(job) {
         let status = &job["status"];
-        return Err(format!("the Job has not ended: {status}"));
+        return Err(format!("the Job has not finished: {status}"));
     }
     if succeeded != done {
         return Err(format!(
-            "{done} pods ended well and {succeeded} are counted"
+            "{done} pods succeeded, but the Job counts {succeeded}"
         ));
     }
     Ok(match verdict {
-        Some(Verdict::Complete) => format!("complete, {succeeded} ended well, {failed} failed"),
+        Some(Verdict::Complete) => format!("complete, {succeeded} succeeded, {failed} failed"),
         // How many ran beside the last one that failed is a matter of moments.
         _ => "failed".to_owned(),
     })
@@ -91,7 +91,7 @@ fn expect_outcome(wanted: String) -> Box<dyn Fn(&World) -> Result<String, String
         let found = outcome(world)?;
         match found == wanted {
             true => Ok(found),
-            false => Err(format!("{found}; wanted {wanted}")),
+            false => Err(format!("{found}; expected {wanted}")),
         }
     })
 }
@@ -112,7 +112,7 @@ pub fn counted(random: &mut ChaCha8Rng) -> Workload {
         seconds: random.random_range(5..=20),
         failures,
     };
-    let mut workload = workload("a Job that counts", object, task);
+    let mut workload = workload("Job completions and backoff limit", object, task);
     let limits = Limits {
         completions: Some(completions),
         parallelism,
@@ -131,7 +131,7 @@ pub fn counted(random: &mut ChaCha8Rng) -> Workload {
     let all = i64::from(failures) * if is_indexed { completions } else { 1 };
     workload.final_state = expect_outcome(match all > back_off {
         true => "failed".to_owned(),
-        false => format!("complete, {completions} ended well, {all} failed"),
+        false => format!("complete, {completions} succeeded, {all} failed"),
     });
     workload
 }
@@ -149,7 +149,7 @@ pub fn on_lost_nodes(random: &mut ChaCha8Rng) -> Workload {
         seconds: random.random_range(20..=40),
         failures: 0,
     };
-    let mut workload = workload("a Job on lost nodes", object, task);
+    let mut workload = workload("Job on lost nodes", object, task);
     workload.controllers = &[
         "job-controller",
         "node-lifecycle-controller",
@@ -170,7 +170,7 @@ pub fn on_lost_nodes(random: &mut ChaCha8Rng) -> Workload {
         let found = alone.and_then(|()| counted_once(&progress));
         found.map_err(|it| it.to_string())
     });
-    workload.final_state = expect_outcome(format!("complete, {completions} ended well, 0 failed"));
+    workload.final_state = expect_outcome(format!("complete, {completions} succeeded, 0 failed"));
     workload
 }
 
@@ -182,7 +182,7 @@ pub fn suspended(random: &mut ChaCha8Rng) -> Workload {
         seconds: 15,
         failures: 0,
     };
-    let mut workload = workload("a Job that is held up", object, task);
+    let mut workload = workload("suspended Job", object, task);
     let spec = |spec: Value| UserAction::Patch(kinds::JOB, JOB, json!({"spec": spec}));
     let pause = |random: &mut ChaCha8Rng| Pause {
         steps: random.random_range(0..=60),
@@ -208,10 +208,10 @@ pub fn suspended(random: &mut ChaCha8Rng) -> Workload {
     });
     workload.final_state = Box::new(move |world| {
         let job = world.get(kinds::JOB, "default", JOB);
-        let job = job.ok_or_else(|| "the Job is gone".to_owned())?;
+        let job = job.ok_or_else(|| "the Job does not exist".to_owned())?;
         let succeeded = observe::number(job, "/status/succeeded");
         match observe::is_finished(job) && succeeded == completions {
-            true => Ok(format!("{succeeded} ended well")),
+            true => Ok(format!("{succeeded} succeeded")),
             false => Err(format!("the Job is not complete: {}", job["status"])),
         }
     });
@@ -246,7 +246,7 @@ pub fn cron_job(random: &mut ChaCha8Rng) -> Workload {
         kept
     };
     Workload {
-        name: "a CronJob",
+        name: "CronJob",
         controllers: &[
             "cronjob-controller",
             "job-controller",
@@ -289,7 +289,7 @@ pub fn cron_job(random: &mut ChaCha8Rng) -> Workload {
             match finished == kept && jobs.len() == kept {
                 true => Ok(format!("{kept} Jobs are kept")),
                 false => Err(format!(
-                    "{finished} of {} Jobs have ended; wanted {kept}",
+                    "{finished} of {} Jobs have finished; expected {kept}",
                     jobs.len()
                 )),
             }

@@ -148,31 +148,27 @@ fn check_final_state(world: &World) -> Result<String, String> {
     let lost = lost.is_some_and(|it| it["status"]["conditions"][0]["status"] == "True");
     let named = crds.filter(|it| it["status"]["acceptedNames"]["shortNames"][0] == "x");
     let found = [
-        ("pods of the Service", endpoints(world, "web"), 3),
-        ("addresses written by hand", endpoints(world, "outside"), 1),
+        ("endpoints of the Service", endpoints(world, "web"), 3),
+        ("mirrored endpoints", endpoints(world, "outside"), 1),
         (
-            "entrances",
+            "load balancer addresses",
             count(load_balancer, "/status/loadBalancer/ingress"),
             2,
         ),
-        ("rules of the reader", count(reader, "/rules"), 0),
+        ("aggregated rules", count(reader, "/rules"), 0),
         (
-            "tokens without an account",
+            "tokens without a ServiceAccount",
             is_there(kinds::SECRET, "robot"),
             0,
         ),
+        ("pods on the lost node", is_there(kinds::POD, "pinned"), 0),
         (
-            "pods on the node that was lost",
-            is_there(kinds::POD, "pinned"),
-            0,
-        ),
-        (
-            "claims without their pod",
+            "ephemeral claims without a pod",
             world.all(kinds::PERSISTENT_VOLUME_CLAIM).len(),
             0,
         ),
-        ("definitions with the name", named.count(), 1),
-        ("flow schemas without a level", usize::from(lost), 1),
+        ("CRDs with the short name", named.count(), 1),
+        ("dangling FlowSchemas", usize::from(lost), 1),
         (
             "deleted namespaces",
             guests + usize::from(guest.is_some()),
@@ -181,10 +177,10 @@ fn check_final_state(world: &World) -> Result<String, String> {
     ];
     let wrong = found.iter().filter(|(_, found, wanted)| found != wanted);
     let wrong: Vec<String> = wrong
-        .map(|(what, found, wanted)| format!("{found} {what} and not {wanted}"))
+        .map(|(what, found, wanted)| format!("{found} {what}, expected {wanted}"))
         .collect();
     match wrong.is_empty() {
-        true => Ok("all is in its place".to_owned()),
+        true => Ok("all objects are as expected".to_owned()),
         false => Err(wrong.join(", ")),
     }
 }
@@ -193,7 +189,7 @@ pub fn resources(random: &mut ChaCha8Rng) -> Workload {
     let steps = |random: &mut ChaCha8Rng| Pause::steps(random.random_range(0..=40));
     let replicas = json!({"spec": {"replicas": 3}});
     Workload {
-        name: "all that a namespace has",
+        name: "namespace resources",
         controllers: &[
             "clusterrole-aggregation-controller",
             "customresource-cleanup-controller",
@@ -293,7 +289,7 @@ pub fn expiring(random: &mut ChaCha8Rng) -> Workload {
         seconds: 5_300,
     };
     Workload {
-        name: "what is old",
+        name: "expiring objects",
         controllers: &[
             "bootstrap-signer-controller",
             "certificatesigningrequest-cleaner-controller",
@@ -316,7 +312,7 @@ pub fn expiring(random: &mut ChaCha8Rng) -> Workload {
             let is_due = world.now.as_second() >= EVENT_EXPIRY_S;
             match is_due || world.get(kinds::EVENT, "default", "old").is_some() {
                 true => Ok(()),
-                false => Err(format!("the event is gone at {}", world.now)),
+                false => Err(format!("the Event was deleted too early, at {}", world.now)),
             }
         }),
         final_state: Box::new(|world| {
@@ -326,8 +322,8 @@ pub fn expiring(random: &mut ChaCha8Rng) -> Workload {
                 kinds::CERTIFICATE_SIGNING_REQUEST,
             ];
             match old.map(|kind| world.all(kind).len()) {
-                [0, 0, 0] => Ok("nothing is left of it".to_owned()),
-                left => Err(format!("{left:?} objects are left")),
+                [0, 0, 0] => Ok("all objects have expired".to_owned()),
+                left => Err(format!("{left:?} objects remain")),
             }
         }),
         cleanup: Vec::new(),

@@ -30,7 +30,7 @@ fn check_final_state(world: &World, addresses: usize) -> Result<String, String> 
     let conditions = no_backends.map(|it| &it["status"]["conditions"]);
     if served != addresses {
         return Err(format!(
-            "{served} Services have one of {addresses} addresses"
+            "{served} Services have a load balancer IP, expected {addresses}"
         ));
     }
     let ip_addresses = world.all(kinds::IP_ADDRESS).into_iter();
@@ -38,14 +38,16 @@ fn check_final_state(world: &World, addresses: usize) -> Result<String, String> 
         .map(|it| &it["spec"]["parentRef"]["name"])
         .collect();
     let cidr_count = world.all(kinds::SERVICE_CIDR).len();
-    if owners != ["astray", "heir"] || cidr_count != 1 {
+    if owners != ["astray", "successor"] || cidr_count != 1 {
         return Err(format!(
-            "{owners:?} have the addresses of {cidr_count} ranges"
+            "the IPAddress objects belong to {owners:?}, and there are {cidr_count} ServiceCIDRs"
         ));
     }
     match conditions {
-        Some(Value::Null) => Ok(format!("{served} addresses are given")),
-        _ => Err(format!("a Service with a pod says {conditions:?}")),
+        Some(Value::Null) => Ok(format!("{served} load balancer IPs are assigned")),
+        _ => Err(format!(
+            "a Service with a pod still has conditions {conditions:?}"
+        )),
     }
 }
 
@@ -79,11 +81,11 @@ pub fn load_balancers(random: &mut ChaCha8Rng) -> Workload {
         .chain([first, second, UserAction::Create(pod)])
         .chain([
             UserAction::Delete(kinds::SERVICE, "old"),
-            UserAction::Create(service("heir", inherited.clone())),
+            UserAction::Create(service("successor", inherited.clone())),
             UserAction::Delete(kinds::SERVICE_CIDR, "more"),
         ]);
     Workload {
-        name: "Services with too few addresses",
+        name: "LoadBalancer IP pool exhaustion",
         controllers: &[
             "ipaddress-controller",
             "service-cidr-controller",
@@ -112,7 +114,7 @@ pub fn load_balancers(random: &mut ChaCha8Rng) -> Workload {
             .into_iter()
             .chain([
                 UserAction::Delete(kinds::SERVICE, "astray"),
-                UserAction::Delete(kinds::SERVICE, "heir"),
+                UserAction::Delete(kinds::SERVICE, "successor"),
                 UserAction::Delete(kinds::POD, "late"),
             ])
             .collect(),

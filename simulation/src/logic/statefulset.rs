@@ -49,7 +49,7 @@ fn pods(images: impl Iterator<Item = (i64, u64)>) -> String {
 fn expect_state(found: String, wanted: &str) -> Result<String, String> {
     match found == wanted {
         true => Ok(found),
-        false => Err(format!("{found}; wanted {wanted}")),
+        false => Err(format!("{found}; expected {wanted}")),
     }
 }
 
@@ -83,7 +83,7 @@ fn workload(name: &'static str, set: Value) -> Workload {
 /// has followed: a pod that is one too many may go while another one is away.
 pub fn ordered(random: &mut ChaCha8Rng) -> Workload {
     let mut replicas = random.random_range(2..=4);
-    let mut workload = workload("a StatefulSet in its order", set(replicas, json!({})));
+    let mut workload = workload("ordered StatefulSet", set(replicas, json!({})));
     let mut newest = 1;
     for _ in 0..random.random_range(3..=5) {
         let mut pause = Pause::steps(random.random_range(0..=150));
@@ -120,7 +120,7 @@ pub fn ordered(random: &mut ChaCha8Rng) -> Workload {
 pub fn partitioned(random: &mut ChaCha8Rng) -> Workload {
     let (replicas, start) = (3, 3 * random.random_range(0..=1));
     let first = set(replicas, json!({"ordinals": {"start": start}}));
-    let mut workload = workload("a StatefulSet above its partition", first);
+    let mut workload = workload("partitioned StatefulSet", first);
     let partitions = [random.random_range(1..=2), random.random_range(0..=1)];
     for (number, partition) in partitions.into_iter().enumerate() {
         let mut spec = json!({"updateStrategy": {"rollingUpdate": {"partition": partition}}});
@@ -156,7 +156,7 @@ pub fn on_lost_nodes(random: &mut ChaCha8Rng) -> Workload {
     let policies = ["OrderedReady", "Parallel"];
     let policy = policies[random.random_range(0..policies.len())];
     let first = set(3, json!({"podManagementPolicy": policy}));
-    let mut workload = workload("a StatefulSet on lost nodes", first);
+    let mut workload = workload("StatefulSet on lost nodes", first);
     workload.controllers = &[
         "statefulset-controller",
         "node-lifecycle-controller",
@@ -198,7 +198,7 @@ pub fn with_claims(random: &mut ChaCha8Rng) -> Workload {
     let policy = json!({"whenScaled": "Delete", "whenDeleted": "Delete"});
     let storage =
         json!({"volumeClaimTemplates": templates, "persistentVolumeClaimRetentionPolicy": policy});
-    let mut workload = workload("a StatefulSet with claims", set(2, storage));
+    let mut workload = workload("StatefulSet with claims", set(2, storage));
     workload.controllers = &[
         "statefulset-controller",
         "persistentvolume-binder",

@@ -102,7 +102,7 @@ pub fn claimed(random: &mut ChaCha8Rng) -> Workload {
     let mut disks = None;
     let delete_disks = DISKS.map(|name| UserAction::Delete(kinds::PERSISTENT_VOLUME, name));
     Workload {
-        name: "claims for volumes by hand",
+        name: "statically provisioned volumes",
         controllers: &["persistentvolume-binder", "persistentvolume-protection"],
         nodes: 2,
         cores: CORES,

@@ -110,7 +110,7 @@ pub async fn run(mut client: Client) -> Exit {
                     recorded.cancelled += 1;
                     recorded.note(
                         format_args!("client of {}", name_of(client.proxy)),
-                        format_args!("request {id} given up"),
+                        format_args!("request {id} cancelled"),
                     );
                     continue;
                 }
@@ -146,7 +146,7 @@ async fn still_open(client: &Client, pooled: Option<Connection>) -> Option<Conne
                     let proxy = name_of(client.proxy);
                     client
                         .record
-                        .violation(format_args!("{proxy} sent bytes that nobody asked for"));
+                        .violation(format_args!("{proxy} sent unsolicited bytes"));
                     None
                 }
                 Ok(_) => None,

@@ -145,7 +145,7 @@ impl Faults {
                 self.record.fault(format_args!("switch to {color}"));
             }
             10 => {
-                self.record.fault("a storm of configurations");
+                self.record.fault("a burst of configuration changes");
                 for _ in 0..BURST_VERSIONS {
                     self.objects.touch();
                     if self.random.random_bool(0.3) {
@@ -261,7 +261,7 @@ impl Faults {
             [(true, true), (true, false), (false, true)][self.random.random_range(0..3)];
         let name = machine::name(server);
         self.record.fault(format_args!(
-            "{name} is apart from the others until {until_ms} ms, out {out}, back {back}"
+            "{name} is partitioned from the other servers until {until_ms} ms (outbound {out}, inbound {back})"
         ));
         for other in (1..=SERVERS).filter(|other| *other != server) {
             if out {
@@ -302,19 +302,21 @@ impl Faults {
         let describe = |how: &str| format!("{one} and {other}: {how} until {until_ms} ms");
         match self.random.random_range(0..4) {
             0 => {
-                self.record.fault(describe("nothing passes"));
+                self.record.fault(describe("partitioned"));
                 sim.partition(one, other);
             }
             1 => {
-                self.record.fault(describe("nothing passes to the second"));
+                self.record
+                    .fault(describe("partitioned towards the second host"));
                 sim.partition_oneway(one, other);
             }
             2 => {
-                self.record.fault(describe("nothing passes to the first"));
+                self.record
+                    .fault(describe("partitioned towards the first host"));
                 sim.partition_oneway(other, one);
             }
             _ => {
-                self.record.fault(describe("messages are lost"));
+                self.record.fault(describe("packet loss"));
                 sim.set_link_fail_rate(one, other, LOSS_RATE);
             }
         }
@@ -388,7 +390,7 @@ impl Faults {
     fn run_scheduled(&mut self, action: Scheduled, sim: &mut Sim<'_>) {
         match action {
             Scheduled::HealUpstream { upstream } => {
-                self.record.note(upstream::name_of(upstream), "is well");
+                self.record.note(upstream::name_of(upstream), "is healthy");
                 self.upstreams[upstream].set(Behavior::Healthy);
             }
             Scheduled::ReleaseLink(link) => {
@@ -402,8 +404,10 @@ impl Faults {
             }
             Scheduled::RepairLink(link) => {
                 let (one, other) = link_hosts(link);
-                self.record
-                    .note("fault", format_args!("{one} and {other} are whole"));
+                self.record.note(
+                    "fault",
+                    format_args!("repair the link between {one} and {other}"),
+                );
                 Self::repair(one, other, sim);
                 self.record.released(link.0, link.1);
                 self.record.upstream_recovered(link.1, Some(link.0));
@@ -411,14 +415,18 @@ impl Faults {
             }
             Scheduled::RepairServerLink { host, server } => {
                 let name = machine::name(server);
-                self.record
-                    .note("fault", format_args!("{host} and {name} are whole"));
+                self.record.note(
+                    "fault",
+                    format_args!("repair the link between {host} and {name}"),
+                );
                 Self::repair(host, name, sim);
             }
             Scheduled::Rejoin(server) => {
                 let name = machine::name(server);
-                self.record
-                    .note("fault", format_args!("{name} is back among the others"));
+                self.record.note(
+                    "fault",
+                    format_args!("{name} is reconnected to the other servers"),
+                );
                 for other in (1..=SERVERS).filter(|other| *other != server) {
                     sim.repair(name.as_str(), machine::name(other));
                 }
@@ -445,7 +453,7 @@ impl Faults {
 
     /// Ends all faults.
     pub fn heal(&mut self, sim: &mut Sim<'_>) {
-        self.record.note("fault", "everything heals");
+        self.record.note("fault", "heal all faults");
         for (_, action) in std::mem::take(&mut self.scheduled) {
             self.run_scheduled(action, sim);
         }
@@ -467,7 +475,7 @@ impl Faults {
 
     /// Gives it back, with a configuration that nobody has seen.
     pub fn restart_control_plane(&mut self, sim: &mut Sim<'_>) {
-        self.record.note("fault", "the control plane is back");
+        self.record.note("fault", "the control plane is restarted");
         for server in 1..=SERVERS {
             sim.bounce(machine::name(server));
         }

@@ -109,7 +109,7 @@ impl World<'_> {
         while now_ms() < end_ms {
             self.sim
                 .step()
-                .map_err(|error| anyhow!("a host ended: {error}"))?;
+                .map_err(|error| anyhow!("a host failed: {error}"))?;
         }
         Ok(())
     }
@@ -124,7 +124,7 @@ impl World<'_> {
         while self.writes.waiting() > 0 {
             ensure!(
                 now_ms() < end_ms,
-                "not everything is written within {WRITE_TIMEOUT_MS} ms"
+                "not all objects were written within {WRITE_TIMEOUT_MS} ms"
             );
             self.run(1)?;
         }
@@ -258,7 +258,7 @@ impl World<'_> {
         };
         self.monitor
             .record
-            .fault(format_args!("{victim} reaches no server"));
+            .fault(format_args!("{victim} is partitioned from the servers"));
         let others = || (1..=SERVERS).map(machine::name).filter(|it| *it != victim);
         others().for_each(|other| self.sim.partition(&victim, other));
         self.replace_pod()?;
@@ -292,12 +292,12 @@ impl World<'_> {
         self.run(CONVERGENCE_TIMEOUT_MS)?;
         ensure!(
             self.monitor.plaintext.get() > 0,
-            "a permissive mesh lets no stranger in"
+            "no plaintext request succeeded in PERMISSIVE mode"
         );
         self.fault()?;
         self.monitor
             .record
-            .fault(format_args!("the mesh becomes strict"));
+            .fault(format_args!("the mesh switches to STRICT"));
         self.put(peer_authentication("STRICT"));
         self.fault()?;
         self.run(CONVERGENCE_TIMEOUT_MS)?;
@@ -335,7 +335,7 @@ impl World<'_> {
         self.run(STAGE_MS)?;
         ensure!(
             self.monitor.succeeded.get() > before,
-            "no call is answered under the new authority"
+            "no call succeeded under the new CA"
         );
         Ok(())
     }
@@ -380,7 +380,7 @@ pub fn run(
             ("proxies", SLOTS as u64),
             ("faults", faults),
             ("requests", world.monitor.succeeded.get()),
-            ("plain requests", world.monitor.plaintext.get()),
+            ("plaintext requests", world.monitor.plaintext.get()),
             ("handshakes", world.monitor.handshakes.get()),
         ],
         violations: servers.violations,

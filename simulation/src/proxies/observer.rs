@@ -59,7 +59,7 @@ pub struct Observer {
 
 impl Observer {
     pub fn name(&self) -> String {
-        format!("observer in {:?}", self.protocol)
+        format!("{:?} observer", self.protocol)
     }
 }
 
@@ -80,12 +80,12 @@ pub async fn run(observer: Observer) -> Exit {
     loop {
         server = server % SERVERS + 1;
         let error = match follow(&observer, server, &mut subscriptions).await {
-            Ok(()) => "the stream has ended".to_owned(),
+            Ok(()) => "the stream was closed".to_owned(),
             Err(error) => error,
         };
         observer.record.note(
             observer.name(),
-            format_args!("leaves {}: {error}", name(server)),
+            format_args!("disconnects from {}: {error}", name(server)),
         );
         tokio::time::sleep(RECONNECT_BACKOFF).await;
     }
@@ -102,7 +102,7 @@ async fn dial(server: u64) -> Result<Channel, String> {
             .map(TokioIo::new)
     }));
     let connected = tokio::time::timeout(CONNECT_TIMEOUT, dialing).await;
-    let connected = connected.map_err(|_| "no connection".to_owned())?;
+    let connected = connected.map_err(|_| "timed out connecting".to_owned())?;
     connected.map_err(|error| error.to_string())
 }
 

@@ -166,7 +166,7 @@ impl Sampler {
             });
             left.filter(|taken| *taken != BreakerCounts::default())
                 .map(move |taken| {
-                    format!("idle, proxy {proxy} still counts {taken:?} for {name} as it was before its removal")
+                    format!("proxy {proxy} is idle, but still counts {taken:?} for the removed cluster {name}")
                 })
         })
     }
@@ -179,7 +179,7 @@ fn end_outage(proxy: u64, record: &Record) {
     let open = outages.find(|outage| outage.proxy == proxy && outage.to_ms == u64::MAX);
     if let Some(Outage { to_ms, .. }) = open {
         *to_ms = now_ms();
-        recorded.note(name_of(proxy), "serves again");
+        recorded.note(name_of(proxy), "is ready again");
     }
 }
 

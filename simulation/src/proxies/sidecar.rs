@@ -166,7 +166,7 @@ impl Pod {
                         && own.remaining_lifetime < MIN_REMAINING_LIFETIME =>
                 {
                     self.monitor.record.violation(format_args!(
-                        "the certificate of {} is not renewed in time",
+                        "the certificate of {} was not renewed in time",
                         self.name
                     ));
                 }
@@ -192,7 +192,7 @@ impl Pod {
             }
             other if was_fault_free && monitor.fault_free.get() => {
                 monitor.record.violation(format_args!(
-                    "nothing is wrong, and {} gets of {service}: {other:?}",
+                    "a call from {} to {service} failed without any fault: {other:?}",
                     self.name
                 ));
             }

@@ -202,11 +202,11 @@ struct ChunkedBody {
 
 #[derive(Debug, thiserror::Error)]
 enum ResponseError {
-    #[error("no answer")]
+    #[error("closed without a response")]
     NoResponse,
-    #[error("half an answer")]
+    #[error("truncated response")]
     Truncated,
-    #[error("half a request")]
+    #[error("truncated request")]
     Request,
     #[error("{0}")]
     Head(#[from] http::Error),

@@ -65,7 +65,10 @@ impl<S: AsyncRead + Unpin> Reader<S> {
                 break end;
             }
             if self.buffer.len() > MAX_HEAD_BYTES {
-                return Err(io::Error::new(io::ErrorKind::InvalidData, "a long head"));
+                return Err(io::Error::new(
+                    io::ErrorKind::InvalidData,
+                    "the message head is too large",
+                ));
             }
             if !self.fill().await? {
                 return match self.buffer.is_empty() {

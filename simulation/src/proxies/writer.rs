@@ -145,7 +145,7 @@ pub async fn run(writer: Writer) -> Exit {
             .find_kind(meta::api_version(object), meta::kind(object))
             .cloned()
         else {
-            return Err(format!("no kind {}", meta::kind(object)).into());
+            return Err(format!("unknown kind {}", meta::kind(object)).into());
         };
         let key = kind.key(meta::namespace(object), meta::name(object));
         let revision = work.write(&pending, &kind, &key).await;
@@ -189,7 +189,7 @@ fn first_mismatch(wanted: &Value, actual: &Value, field_path: &str) -> Option<St
             })
         }
         (wanted, actual) => {
-            (wanted != actual).then(|| format!("{field_path} is {actual}, and was to be {wanted}"))
+            (wanted != actual).then(|| format!("{field_path} is {actual}, expected {wanted}"))
         }
     }
 }
@@ -229,7 +229,9 @@ impl WriterState {
                 409 => self.read(&one).await,
                 _ => {
                     let reason = &response["message"];
-                    record.violation(format_args!("{method} {path} was refused: {code} {reason}"));
+                    record.violation(format_args!(
+                        "{method} {path} was rejected: {code} {reason}"
+                    ));
                     return None;
                 }
             };
@@ -238,7 +240,7 @@ impl WriterState {
                 false => first_mismatch(&pending.object, &actual, kind.kind()),
             };
             if let Some(mismatch) = mismatch {
-                record.violation(format_args!("{method} {path}, answered {code}: {mismatch}"));
+                record.violation(format_args!("{method} {path} returned {code}: {mismatch}"));
             }
             let revision = meta::resource_version(&actual);
             let Ok(revision) = revision.parse::<u64>() else {
@@ -246,8 +248,8 @@ impl WriterState {
                 return None;
             };
             let outcome = match code {
-                409 => "had taken effect",
-                _ => "is acknowledged",
+                409 => "had already taken effect",
+                _ => "was acknowledged",
             };
             record.note(
                 HOST,
@@ -265,10 +267,12 @@ impl WriterState {
         loop {
             match self.send("DELETE", path, None).await {
                 None => {}
-                Some((200 | 404, _)) => return record.note(HOST, format_args!("{path} is gone")),
+                Some((200 | 404, _)) => {
+                    return record.note(HOST, format_args!("{path} is deleted"));
+                }
                 Some((code, reason)) => {
                     return record
-                        .violation(format_args!("DELETE {path} was refused: {code} {reason}"));
+                        .violation(format_args!("DELETE {path} was rejected: {code} {reason}"));
                 }
             }
         }
@@ -304,9 +308,10 @@ impl WriterState {
             Err(failure) => format!("{failure:?}"),
         };
         let server = name(self.server);
-        self.writer
-            .record
-            .note(HOST, format_args!("{method} {path} of {server}: {reason}"));
+        self.writer.record.note(
+            HOST,
+            format_args!("{method} {path} on {server} failed: {reason}"),
+        );
         self.server = 1 + self.server % SERVERS;
         let pause_ms = self
             .random

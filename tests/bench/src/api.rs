@@ -84,7 +84,7 @@ async fn measure_all(options: &Options) -> anyhow::Result<Vec<Metric>> {
     let (program, ports) = (mesh::sibling_binary("trireme")?, release::free_ports()?);
     let plane = ControlPlane::start(&program, data.path(), Ipv4Addr::LOCALHOST, &ports).await?;
     let mut load = Load::begin(plane, options.listed).await?;
-    eprintln!("bench: three servers with {} objects", load.objects);
+    eprintln!("bench: started three servers with {} objects", load.objects);
 
     let mut metrics = creates(options, &mut load).await?;
     eprintln!("bench: {} objects after creates", load.objects);
@@ -105,7 +105,7 @@ async fn measure_all(options: &Options) -> anyhow::Result<Vec<Metric>> {
     load.plane.settle().await?;
     let largest = load.plane.resident_bytes()?.into_iter().max();
     let label = format!("RSS of the largest server with {} objects", load.objects);
-    metrics.push(Metric::memory(label, largest.context("no server")?).at_most(1000.0));
+    metrics.push(Metric::memory(label, largest.context("no servers are running")?).at_most(1000.0));
     Ok(metrics)
 }
 

@@ -111,7 +111,10 @@ impl ControlPlane {
                 return Ok(());
             }
             if Instant::now() > deadline {
-                bail!("{count} of {} servers are healthy", self.servers.len());
+                bail!(
+                    "timed out: only {count} of {} servers are healthy",
+                    self.servers.len()
+                );
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -127,7 +130,7 @@ impl ControlPlane {
                 return Ok(server.api_address);
             }
             if Instant::now() > deadline {
-                bail!("no server says that it leads");
+                bail!("timed out waiting for a leader");
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -160,7 +163,7 @@ impl ControlPlane {
             }
             if Instant::now() > deadline {
                 bail!(
-                    "the servers do not come to rest: {:.1} % of a core",
+                    "timed out waiting for the servers to become idle: using {:.1} % of a core",
                     used / 1e7
                 );
             }
@@ -175,7 +178,11 @@ async fn wait_for_file(file: &Path, server: &mut Process, log: &PathBuf) -> anyh
         let read_log = || std::fs::read_to_string(log).unwrap_or_default();
         server.check().with_context(read_log)?;
         if Instant::now() > deadline {
-            bail!("{} does not appear; {}", file.display(), read_log());
+            bail!(
+                "timed out waiting for {} to be created; server log: {}",
+                file.display(),
+                read_log()
+            );
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

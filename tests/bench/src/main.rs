@@ -20,7 +20,7 @@ use tokio::signal::unix::{SignalKind, signal};
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 #[derive(Parser)]
-#[command(name = "bench", about = "Measures Trireme beside its peers")]
+#[command(name = "bench", about = "Benchmark Trireme against comparable systems")]
 struct Arguments {
     #[command(subcommand)]
     what: Benchmark,

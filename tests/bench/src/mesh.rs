@@ -78,10 +78,10 @@ const WIDE_CHANGES: u64 = 5;
 pub fn isolate() -> anyhow::Result<()> {
     ensure!(
         nix::unistd::geteuid().is_root(),
-        "network namespaces need root: sudo bench mesh"
+        "network namespaces require root; run `sudo bench mesh`"
     );
     unshare(CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS)
-        .context("a network namespace of our own")?;
+        .context("failed to create a network namespace")?;
     mount(
         None::<&str>,
         "/",
@@ -89,7 +89,7 @@ pub fn isolate() -> anyhow::Result<()> {
         MsFlags::MS_REC | MsFlags::MS_PRIVATE,
         None::<&str>,
     )
-    .context("a mount table of our own")?;
+    .context("failed to make mounts private")?;
     let address = format!("{HOST_ADDRESS}/32");
     for args in [
         ["link", "set", "lo", "up"].as_slice(),
@@ -105,7 +105,7 @@ pub fn isolate() -> anyhow::Result<()> {
 pub async fn run(options: Options) -> anyhow::Result<()> {
     ensure!(
         options.services.len() >= 2 && options.services.is_sorted(),
-        "--services needs two numbers at least, rising"
+        "--services requires at least two numbers in ascending order"
     );
     let report = match options.renewals_only {
         true => None,
@@ -146,7 +146,7 @@ async fn start_servers(options: &Options, directory: &Path) -> anyhow::Result<Co
         .collect();
     let program = sibling_binary("trireme")?;
     let plane = ControlPlane::start(&program, directory, HOST_ADDRESS, &ports).await?;
-    eprintln!("bench: {} servers have a leader", options.servers);
+    eprintln!("bench: {} servers elected a leader", options.servers);
     Ok(plane)
 }
 
@@ -181,7 +181,7 @@ async fn measure_all(options: &Options) -> anyhow::Result<Report> {
     for member in &mut members {
         member.ready().await?;
     }
-    eprintln!("bench: {} proxies serve", members.len());
+    eprintln!("bench: {} proxies are ready", members.len());
 
     let mut costs = Vec::new();
     let mut report = None;
@@ -203,7 +203,7 @@ async fn measure_all(options: &Options) -> anyhow::Result<Report> {
             );
         }
     }
-    let mut report = report.context("no measurement at size")?;
+    let mut report = report.context("the memory and route change measurements did not run")?;
     report.costs = costs;
     report.served = upstream.served();
     Ok(report)

@@ -69,8 +69,8 @@ pub fn print(metrics: &[Metric], as_json: bool) {
     }
     for metric in metrics {
         let verdict = match (metric.limit, metric.is_within_limit()) {
-            (Some(limit), Some(true)) => format!("at most {limit}: holds"),
-            (Some(limit), _) => format!("at most {limit}: MISSED"),
+            (Some(limit), Some(true)) => format!("limit {limit}: ok"),
+            (Some(limit), _) => format!("limit {limit}: EXCEEDED"),
             _ => String::new(),
         };
         let line = format!(

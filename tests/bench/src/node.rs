@@ -59,7 +59,7 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 pub async fn run(options: Options) -> anyhow::Result<()> {
     ensure!(
         nix::unistd::geteuid().is_root(),
-        "containers and network namespaces need root: sudo bench node"
+        "containers and network namespaces require root; run `sudo bench node`"
     );
     metrics::print(
         &until_interrupted(measure_all(&options)).await?,
@@ -72,14 +72,14 @@ async fn measure_all(options: &Options) -> anyhow::Result<Vec<Metric>> {
     // Before there is a cluster on the same cores.
     let mut metrics = containers::measure(options.containers).await?;
     let cluster = Cluster::up(options.servers).await?;
-    eprintln!("bench: a cluster of {} servers is up", options.servers);
+    eprintln!("bench: started a cluster with {} servers", options.servers);
 
     let mut pods = Pods::watch(&cluster.client);
     metrics.extend(pods.one_by_one(options.pods).await?);
-    eprintln!("bench: {} pods ran one after the other", options.pods);
+    eprintln!("bench: started {} pods one at a time", options.pods);
     metrics.push(pods.at_once(options.at_once).await?);
     metrics.extend(memory::measure(&cluster.node, options.at_once).await?);
-    eprintln!("bench: {} pods ran at once", options.at_once);
+    eprintln!("bench: started {} pods at once", options.at_once);
     pods.remove_all().await?;
     // Nobody reads its changes any more.
     drop(pods);
@@ -97,6 +97,6 @@ async fn with_timeout<T>(
 ) -> anyhow::Result<T> {
     tokio::time::timeout(TIMEOUT, future)
         .await
-        .with_context(|| format!("{what}: not within {TIMEOUT:?}"))?
+        .with_context(|| format!("timed out after {TIMEOUT:?} waiting for {what}"))?
         .with_context(|| what.to_owned())
 }

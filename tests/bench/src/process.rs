@@ -26,7 +26,7 @@ impl Process {
 
     pub fn check(&mut self) -> anyhow::Result<()> {
         match self.child.try_wait()? {
-            Some(status) => bail!("{} ended: {status}", self.name),
+            Some(status) => bail!("{} exited: {status}", self.name),
             None => Ok(()),
         }
     }
@@ -50,7 +50,7 @@ impl Process {
             .into_iter()
             .map(cpu_nanos)
             .sum::<std::io::Result<u64>>()
-            .with_context(|| format!("the clock of {}", self.name))
+            .with_context(|| format!("failed to read the CPU clock of {}", self.name))
     }
 
     pub fn resident_bytes(&self) -> anyhow::Result<u64> {

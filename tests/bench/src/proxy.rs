@@ -66,7 +66,7 @@ const LATENCY_RATE: usize = 1000;
 fn other_cores() -> anyhow::Result<String> {
     let cores = std::thread::available_parallelism()?.get();
     if cores < 2 {
-        bail!("the proxy needs a core of its own: this machine has one");
+        bail!("the proxy needs a dedicated core, but this host has only one");
     }
     Ok(format!("1-{}", cores - 1))
 }
@@ -105,8 +105,8 @@ pub async fn run(options: Options) -> anyhow::Result<()> {
     let mut peers = Vec::new();
     for system in &options.systems {
         let peer = Peer::start(*system, directory.path(), &proxy, &envoy, PROXY_CORE)
-            .with_context(|| format!("starting {system}"))?;
-        eprintln!("bench: {system} runs as {}", peer.process.id());
+            .with_context(|| format!("failed to start {system}"))?;
+        eprintln!("bench: started {system} with PID {}", peer.process.id());
         peers.push(peer);
     }
     let mut rows = Vec::new();
@@ -162,7 +162,7 @@ pub async fn run(options: Options) -> anyhow::Result<()> {
             )?;
             row.added_us.push(through - direct);
         }
-        eprintln!("bench: round {} of {} is done", round + 1, options.rounds);
+        eprintln!("bench: finished round {} of {}", round + 1, options.rounds);
     }
     table::print(&rows, options.json);
     Ok(())
@@ -195,5 +195,5 @@ fn wait_for(address: std::net::SocketAddr, process: &mut Process) -> anyhow::Res
         process.check()?;
         std::thread::sleep(std::time::Duration::from_millis(20));
     }
-    bail!("nothing listens on {address}")
+    bail!("timed out waiting for a listener on {address}")
 }

@@ -110,7 +110,7 @@ async fn measure(options: &Options) -> anyhow::Result<Report> {
         side.grow(options.objects).await?;
         let seconds = begin.elapsed().as_secs_f64();
         eprintln!(
-            "bench: {name}: {} objects, after {seconds:.0} s",
+            "bench: {name}: reached {} objects after {seconds:.0} s",
             side.objects
         );
     }

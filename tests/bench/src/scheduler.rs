@@ -55,7 +55,7 @@ async fn measure_all(options: &Options) -> anyhow::Result<Vec<Line>> {
     for name in &options.only {
         ensure!(
             names.contains(&name.as_str()),
-            "there is no workload {name}: {}",
+            "unknown workload {name}; available workloads: {}",
             names.join(", ")
         );
     }
@@ -102,7 +102,7 @@ async fn measure(options: &Options, workload: &Workload) -> anyhow::Result<BindR
     let cluster = Cluster::new(plane.client.clone(), workload);
     cluster.prepare(options.nodes).await?;
     eprintln!(
-        "bench: {}: {} nodes, {} pods that have theirs, {} that wait",
+        "bench: {}: {} nodes, {} pods already scheduled, {} pending",
         workload.name, options.nodes, workload.before, workload.measured
     );
     plane.settle().await?;

@@ -31,15 +31,15 @@ pub enum Step {
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Violation {
-    #[error("{value} was appended twice by the clients: the history is malformed")]
+    #[error("malformed history: the clients appended {value} twice")]
     Malformed { value: u64 },
-    #[error("a read found {value}, which nobody had begun to append")]
+    #[error("a read returned {value}, which no client had started to append")]
     Invented { value: u64 },
-    #[error("a read found {value}, whose append was refused")]
+    #[error("a read returned {value}, whose append had failed")]
     Refused { value: u64 },
-    #[error("a read found {value} twice")]
+    #[error("a read returned {value} twice")]
     Twice { value: u64 },
-    #[error("{value} was acknowledged before a read that does not show it")]
+    #[error("{value} was acknowledged before a read that does not contain it")]
     Lost { value: u64 },
     #[error("two reads disagree about element {place}: {one:?} and {other:?}")]
     Forked {
@@ -47,9 +47,11 @@ pub enum Violation {
         one: Option<u64>,
         other: Option<u64>,
     },
-    #[error("a read shows {found} elements, and one that had ended before it {before}")]
+    #[error("a read returned {found} elements, but an earlier read returned {before}")]
     Back { found: usize, before: usize },
-    #[error("{later} stands before {earlier}, which was acknowledged before {later} was begun")]
+    #[error(
+        "{later} precedes {earlier}, although {earlier} was acknowledged before {later} was invoked"
+    )]
     Reordered { earlier: u64, later: u64 },
 }
 

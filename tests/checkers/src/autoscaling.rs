@@ -2,9 +2,9 @@
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Violation {
-    #[error("{size} pods are wanted, of {least} to {most}")]
+    #[error("the desired replica count {size} is outside the range {least} to {most}")]
     OutOfBounds { size: i64, least: i64, most: i64 },
-    #[error("the size went from {before} to {now} at once")]
+    #[error("the replica count jumped from {before} to {now} in one step")]
     TooFast { before: i64, now: i64 },
 }
 

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Violation {
-    #[error("{healthy} healthy pods are left where {desired} have to be")]
+    #[error("only {healthy} healthy pods are left, but the budget requires {desired}")]
     TooFewPods { healthy: i64, desired: i64 },
-    #[error("{used} {what} are in use of {hard}")]
+    #[error("{used} {what} are in use, but the quota is {hard}")]
     OverQuota { what: String, used: i64, hard: i64 },
 }
 
@@ -62,6 +62,6 @@ mod tests {
             Ok(())
         );
         let over = within_quota(&amounts(&[("pods", 4)]), &hard).unwrap_err();
-        assert_eq!(over.to_string(), "4 pods are in use of 3");
+        assert_eq!(over.to_string(), "4 pods are in use, but the quota is 3");
     }
 }

@@ -89,7 +89,7 @@ pub struct ControlPlaneOutage {
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Violation {
-    #[error("{client} holds {held:?} of {kind} {name}, made anew it is {anew:?}")]
+    #[error("{client} has version {held:?} of {kind} {name}, expected {anew:?}")]
     Diverged {
         client: String,
         kind: String,
@@ -97,7 +97,7 @@ pub enum Violation {
         held: Option<u64>,
         anew: Option<u64>,
     },
-    #[error("request {request} was served by version {one} of its route, and by {other}")]
+    #[error("request {request} was served by two versions of its route, {one} and {other}")]
     Mixed { request: u64, one: u64, other: u64 },
     #[error("request {request} was served by version {number} of {route}, which {why}")]
     NoVersion {
@@ -107,19 +107,20 @@ pub enum Violation {
         why: &'static str,
     },
     #[error(
-        "request {request} was served by version {number} of its route and arrived at {host}, where that does not lead"
+        "request {request} was served by version {number} of its route but arrived at {host}, which that version \
+         does not target"
     )]
     WrongHost {
         request: u64,
         number: u64,
         host: String,
     },
-    #[error("request {request} got {ending:?} while only the control plane was gone")]
+    #[error("request {request} got {ending:?} while only the control plane was down")]
     FailedDuringOutage {
         request: u64,
         ending: RequestOutcome,
     },
-    #[error("proxy {proxy} served no request while only the control plane was gone")]
+    #[error("proxy {proxy} served no request while only the control plane was down")]
     Idle { proxy: u64 },
 }
 
@@ -180,16 +181,16 @@ pub fn check_route_versions(
             })
         };
         let Some(version) = by_number.get(&number) else {
-            return no("never was");
+            return no("never existed");
         };
         if version.route != arrival.route {
-            return no("is of another route");
+            return no("belongs to another route");
         }
         if version.invalid {
-            return no("had to be refused");
+            return no("should have been NACKed");
         }
         if version.began_ms > arrival.at_ms {
-            return no("came later");
+            return no("was written later");
         }
         if !version.hosts.contains(&arrival.host) {
             return Some(Violation::WrongHost {

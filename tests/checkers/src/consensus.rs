@@ -31,7 +31,7 @@ pub struct VersionObservation {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Violation {
     #[error(
-        "at index {index} server {server} said that level {level} was agreed on, and before that it had been {before}"
+        "at index {index} server {server} reported cluster version {level}, which is lower than the earlier {before}"
     )]
     VersionDecreased {
         index: u64,

@@ -23,13 +23,13 @@ pub enum Step {
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Violation {
-    #[error("a read found {found}, where at least {least} had been acknowledged before it")]
+    #[error("a read returned {found}, but at least {least} had been acknowledged before it")]
     Lost { found: u64, least: u64 },
     #[error(
-        "a read found {found}, where at most {most} had been added, counting what was not answered"
+        "a read returned {found}, but at most {most} had been added, including indeterminate adds"
     )]
     Invented { found: u64, most: u64 },
-    #[error("a read found {found}, and one that had ended before it {before}")]
+    #[error("a read returned {found}, but an earlier read returned {before}")]
     Back { found: u64, before: u64 },
 }
 

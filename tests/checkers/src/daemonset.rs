@@ -18,15 +18,15 @@ pub struct Bounds {
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Violation {
-    #[error("{pods} pods on {node} at once, and {allowed} allowed")]
+    #[error("node {node} has {pods} pods, but at most {allowed} are allowed")]
     TooMany {
         node: String,
         pods: i64,
         allowed: i64,
     },
-    #[error("{nodes:?} have two pods at once, and {surge} may")]
+    #[error("nodes {nodes:?} have two pods, but maxSurge is {surge}")]
     Surge { nodes: Vec<String>, surge: i64 },
-    #[error("{nodes:?} have none that is ready, and {unavailable} may")]
+    #[error("nodes {nodes:?} have no ready pod, but maxUnavailable is {unavailable}")]
     Unavailable {
         nodes: Vec<String>,
         unavailable: i64,

@@ -18,9 +18,9 @@ pub struct Allocation {
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Violation {
-    #[error("device {device} is not enough for the claims {claims:?}")]
+    #[error("device {device} is overallocated by the claims {claims:?}")]
     Overallocated { device: String, claims: Vec<String> },
-    #[error("pod {pod} is on {node}, and its devices are not")]
+    #[error("pod {pod} is on node {node}, but its devices are not")]
     WrongNode { pod: String, node: String },
 }
 

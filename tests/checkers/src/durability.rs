@@ -12,7 +12,7 @@ pub enum Violation {
     Changed { acknowledged: Write, stored: Write },
     #[error("two writes of key {key:?} have revision {revision}")]
     Duplicate { key: String, revision: u64 },
-    #[error("key {key:?} holds {found:?} where its last write left {expected:?}")]
+    #[error("key {key:?} has {found:?}, but its last write set {expected:?}")]
     State {
         key: String,
         found: Option<u64>,

@@ -23,17 +23,19 @@ pub struct Guarded {
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Violation {
-    #[error("token {token} was given to {one} and to {other}")]
+    #[error("token {token} was issued to both {one} and {other}")]
     Shared {
         token: u64,
         one: String,
         other: String,
     },
-    #[error("{one:?} and {other:?} held the lease at once")]
+    #[error("{one:?} and {other:?} held the lease at the same time")]
     Together { one: Tenure, other: Tenure },
-    #[error("{later:?} came after {earlier:?} with no greater token")]
+    #[error("{later:?} followed {earlier:?} without a greater token")]
     NotGreater { earlier: Tenure, later: Tenure },
-    #[error("the write of revision {revision} had token {token}, after one with {newest}")]
+    #[error(
+        "the write at revision {revision} was accepted with token {token}, after a write with token {newest}"
+    )]
     NotFenced {
         revision: u64,
         token: u64,

@@ -1,7 +1,7 @@
 //! Pods that only come together: as long as too few of a group have room, none has a node.
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{placed} pods of a group have nodes, and fewer than {least} are of no use")]
+#[error("only {placed} pods of a group are bound, but its minimum is {least}")]
 pub struct PartialGang {
     pub placed: i64,
     pub least: i64,

@@ -72,13 +72,17 @@ pub struct Operation {
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HistoryError {
-    #[error("event {position}: client {client} invokes while its earlier operation is open")]
+    #[error(
+        "event {position}: client {client} invokes an operation while its previous one is pending"
+    )]
     Overlap { position: usize, client: u64 },
-    #[error("event {position}: client {client} returns from nothing")]
+    #[error("event {position}: client {client} completes an operation that it did not invoke")]
     NotInvoked { position: usize, client: u64 },
-    #[error("event {position}: client {client} returns from another key")]
+    #[error(
+        "event {position}: client {client} completes an operation on a different key than it invoked"
+    )]
     OtherKey { position: usize, client: u64 },
-    #[error("event {position}: {outcome:?} is no outcome of {action:?}")]
+    #[error("event {position}: {outcome:?} is not a valid outcome of {action:?}")]
     Outcome {
         position: usize,
         action: Action,

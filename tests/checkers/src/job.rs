@@ -35,32 +35,34 @@ pub struct Limits {
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Violation {
-    #[error("{active} pods at a time of {limit}")]
+    #[error("{active} pods are active, but parallelism is {limit}")]
     TooManyPods { active: i64, limit: i64 },
-    #[error("{succeeded} completions of {completions}")]
+    #[error("{succeeded} completions exceed the required {completions}")]
     TooManyCompletions { succeeded: i64, completions: i64 },
-    #[error("{succeeded} pods are counted that ended well, and {done} did")]
+    #[error("{succeeded} pods are counted as succeeded, but only {done} succeeded")]
     CountedTwice { succeeded: i64, done: i64 },
-    #[error("{failed} pods failed, with {back_off} allowed and {parallelism} at a time")]
+    #[error(
+        "{failed} pods failed, with a backoff limit of {back_off} and parallelism {parallelism}"
+    )]
     TooManyFailures {
         failed: i64,
         back_off: i64,
         parallelism: i64,
     },
-    #[error("it was {before:?} and is {now:?}")]
+    #[error("the Job's outcome changed from {before:?} to {now:?}")]
     NotFinal {
         before: Verdict,
         now: Option<Verdict>,
     },
-    #[error("index {index} runs twice at once")]
+    #[error("index {index} is running twice at the same time")]
     IndexTwice { index: i64 },
-    #[error("the time of {name} has two Jobs: {one} and {other}")]
+    #[error("the scheduled time of {name} has two Jobs: {one} and {other}")]
     TwoJobs {
         name: String,
         one: String,
         other: String,
     },
-    #[error("{running:?} run at once and exclude each other")]
+    #[error("Jobs {running:?} run concurrently, which the concurrency policy forbids")]
     Concurrent { running: Vec<String> },
 }
 
@@ -184,8 +186,11 @@ mod tests {
         };
         assert_eq!(within(&progress(4, 0, 0, 4), &any), Ok(()));
         for (wrong, expected) in [
-            (progress(0, 0, 3, 0), "3 pods at a time of 2"),
-            (progress(4, 0, 0, 4), "4 completions of 3"),
+            (
+                progress(0, 0, 3, 0),
+                "3 pods are active, but parallelism is 2",
+            ),
+            (progress(4, 0, 0, 4), "4 completions exceed the required 3"),
             (progress(0, 4, 0, 0), "4 pods failed"),
             (progress(2, 0, 0, 1), "2 pods are counted"),
         ] {

@@ -193,7 +193,10 @@ fn agrees_with_brute_force_on_corrupted_executions() {
         }
     }
     // The comparison means something only when both verdicts are frequent.
-    assert!(good > 500 && bad > 500, "{good} good, {bad} bad");
+    assert!(
+        good > 500 && bad > 500,
+        "{good} valid and {bad} invalid histories"
+    );
 }
 
 #[test]

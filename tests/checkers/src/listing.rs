@@ -33,33 +33,34 @@ pub struct Listing {
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Violation {
-    #[error("list {list}: {items} items on a page of {limit}")]
+    #[error("list {list}: a page has {items} items, but the limit is {limit}")]
     Size {
         list: String,
         items: usize,
         limit: usize,
     },
-    #[error("list {list}: {key:?} comes after {last:?}")]
+    #[error("list {list}: key {key:?} is out of order after {last:?}")]
     Order {
         list: String,
         key: String,
         last: String,
     },
-    #[error("list {list}: a page of revision {revision} follows one of {before}")]
+    #[error("list {list}: a page at revision {revision} follows one at revision {before}")]
     Torn {
         list: String,
         before: u64,
         revision: u64,
     },
     #[error(
-        "list {list}: a token of revision {revision} was refused as expired, and nothing after {compacted} is compacted"
+        "list {list}: a token for revision {revision} was rejected as expired, but the store is only compacted up \
+         to {compacted}"
     )]
     ExpiredEarly {
         list: String,
         revision: u64,
         compacted: u64,
     },
-    #[error("list {list}: at revision {revision}, {key:?} is {found:?} and was {expected:?}")]
+    #[error("list {list}: at revision {revision}, {key:?} is {found:?}, expected {expected:?}")]
     Differs {
         list: String,
         revision: u64,

@@ -33,14 +33,14 @@ pub enum Observation<'a> {
 pub fn violation(observation: Observation<'_>) -> Option<String> {
     Some(match observation {
         Observation::Wire { from, first_byte } if first_byte != TLS_HANDSHAKE => {
-            format!("the proxy of {from} speaks in the clear")
+            format!("the proxy of {from} sent plaintext")
         }
         Observation::Request {
             caller: None,
             permissive: false,
             reached,
             ..
-        } => format!("somebody without an identity has reached {reached}"),
+        } => format!("a client without an identity has reached {reached}"),
         Observation::Request {
             caller: Some(_),
             meant_for,
@@ -52,13 +52,15 @@ pub fn violation(observation: Observation<'_>) -> Option<String> {
             forwarded,
             reached,
             ..
-        } if caller != forwarded => format!("{reached} takes {caller:?} for {forwarded:?}"),
+        } if caller != forwarded => {
+            format!("{reached} identified the caller {caller:?} as {forwarded:?}")
+        }
         Observation::Certificate { holder, names, .. } if holder != names => {
-            format!("{holder} has a certificate of {names}")
+            format!("{holder} has a certificate for {names}")
         }
         Observation::Certificate {
             holder, left_ms: 0, ..
-        } => format!("the certificate of {holder} has run out"),
+        } => format!("the certificate of {holder} has expired"),
         _ => return None,
     })
 }

@@ -22,12 +22,12 @@ pub struct Deletion {
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Violation {
-    #[error("the pod {} ran twice at once: {one:?} {other:?}", .one.pod)]
+    #[error("pod {} ran twice at the same time: {one:?} {other:?}", .one.pod)]
     Twice {
         one: ProcessLifetime,
         other: ProcessLifetime,
     },
-    #[error("the pod {} was started {} ms after it had been deleted: {life:?}", .life.pod, .life.from_ms - .gone_ms)]
+    #[error("pod {} was started {} ms after it had been deleted: {life:?}", .life.pod, .life.from_ms - .gone_ms)]
     Again { life: ProcessLifetime, gone_ms: u64 },
 }
 

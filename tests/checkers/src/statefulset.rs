@@ -22,9 +22,11 @@ pub struct Member {
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Violation {
-    #[error("{} lives twice: {one:?} {other:?}", .one.name)]
+    #[error("{} is running twice: {one:?} {other:?}", .one.name)]
     Twice { one: Running, other: Running },
-    #[error("{missing:?} of pods {first} to {last} do not serve at once, and go one by one")]
+    #[error(
+        "pods {missing:?} of {first} to {last} are unavailable at the same time, but at most one may be"
+    )]
     OutOfOrder {
         missing: Vec<i64>,
         first: i64,
@@ -109,7 +111,7 @@ mod tests {
         assert_eq!(at_most_one(&valid), Ok(()));
         let again = [&valid[..], &[running("db-0", "c", "n2")]].concat();
         let Err(Violation::Twice { one, other }) = at_most_one(&again) else {
-            panic!("nothing was found");
+            panic!("no violation was found");
         };
         assert_eq!((one.uid.as_str(), other.uid.as_str()), ("a", "c"));
     }

@@ -14,25 +14,25 @@ pub struct Binding {
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Violation {
-    #[error("volume {volume} has two claims: {one} and {other}")]
+    #[error("volume {volume} is bound to two claims: {one} and {other}")]
     TwoClaims {
         volume: String,
         one: String,
         other: String,
     },
-    #[error("volume {volume} holds what claim {before} wrote, and claim {now} has it")]
+    #[error("volume {volume} holds the data of claim {before}, but is bound to claim {now}")]
     ForeignData {
         volume: String,
         before: String,
         now: String,
     },
-    #[error("claim {claim} is gone, and the pod {pod} mounts it")]
+    #[error("claim {claim} was deleted while pod {pod} mounts it")]
     InUse { claim: String, pod: String },
-    #[error("{what} is gone and was to stay")]
+    #[error("{what} was deleted but should have been retained")]
     NotRetained { what: String },
-    #[error("one node may have it, and it is attached to {nodes:?}")]
+    #[error("a single-node volume is attached to {nodes:?}")]
     AttachedTwice { nodes: Vec<String> },
-    #[error("the pod {pod} uses it on {node}, and it is not attached there")]
+    #[error("pod {pod} uses the volume on node {node}, where it is not attached")]
     NotAttached { pod: String, node: String },
 }
 

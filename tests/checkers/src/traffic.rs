@@ -136,9 +136,9 @@ pub struct Bounds {
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Violation {
-    #[error("request {id} got {ending:?} instead of one answer")]
+    #[error("request {id} got {ending:?} instead of exactly one response")]
     NotOneResponse { id: u64, ending: RequestOutcome },
-    #[error("{failed} of {requests} requests were not answered well, the first: {first:?}")]
+    #[error("{failed} of {requests} requests failed; the first got {first:?}")]
     Disturbed {
         failed: usize,
         requests: usize,
@@ -155,7 +155,8 @@ pub enum Violation {
         since_ms: u64,
     },
     #[error(
-        "at {at_ms} ms request {request} arrived at {host}, which proxy {proxy} had not had since {since_ms} ms"
+        "at {at_ms} ms request {request} arrived at {host}, which had not been an endpoint at proxy {proxy} since \
+         {since_ms} ms"
     )]
     ToUnknown {
         at_ms: u64,
@@ -165,7 +166,8 @@ pub enum Violation {
         since_ms: u64,
     },
     #[error(
-        "at {at_ms} ms proxy {proxy} had {ejected} of {hosts} hosts of {cluster} ejected, over {percent} %"
+        "at {at_ms} ms proxy {proxy} had ejected {ejected} of {hosts} hosts of {cluster}, more than the maximum of \
+         {percent} %"
     )]
     OverCap {
         at_ms: u64,
@@ -175,13 +177,15 @@ pub enum Violation {
         hosts: u64,
         percent: u64,
     },
-    #[error("at {at_ms} ms proxy {proxy} took {host} back between two sweeps")]
+    #[error("at {at_ms} ms proxy {proxy} unejected {host} outside a sweep")]
     BetweenSweeps {
         at_ms: u64,
         proxy: u64,
         host: String,
     },
-    #[error("at {at_ms} ms proxy {proxy} had {taken} {what} to {cluster}, over {limit}")]
+    #[error(
+        "at {at_ms} ms proxy {proxy} had {taken} {what} to {cluster}, more than the limit of {limit}"
+    )]
     OverLimit {
         at_ms: u64,
         proxy: u64,
@@ -190,13 +194,15 @@ pub enum Violation {
         taken: u32,
         limit: u32,
     },
-    #[error("idle, proxy {proxy} still counts {taken:?} for {cluster}")]
+    #[error("proxy {proxy} is idle, but still counts {taken:?} for {cluster}")]
     LeakedCounts {
         proxy: u64,
         cluster: String,
         taken: BreakerCounts,
     },
-    #[error("request {request} was tried {attempts} times, {allowed} are allowed")]
+    #[error(
+        "request {request} was attempted {attempts} times, but at most {allowed} attempts are allowed"
+    )]
     Amplified {
         request: u64,
         attempts: u32,
@@ -211,20 +217,24 @@ pub enum Violation {
         host: String,
         other: String,
     },
-    #[error("request {request} found no host, though proxy {proxy} had {hosts} and panic uses all")]
+    #[error(
+        "request {request} found no healthy upstream, although proxy {proxy} had {hosts} hosts and panic mode uses \
+         all of them"
+    )]
     NoHost {
         request: u64,
         proxy: u64,
         hosts: usize,
     },
-    #[error("at {at_ms} ms a route of proxy {proxy} named {cluster}, which was not there")]
+    #[error("at {at_ms} ms a route of proxy {proxy} referred to the missing cluster {cluster}")]
     HalfApplied {
         at_ms: u64,
         proxy: u64,
         cluster: String,
     },
     #[error(
-        "at {at_ms} ms proxy {proxy} had {host} of {cluster} still ejected, whose time was over at {due_ms} ms and a sweep has been since"
+        "at {at_ms} ms proxy {proxy} still had {host} of {cluster} ejected, although the ejection expired at \
+         {due_ms} ms and a sweep was due since"
     )]
     EjectionOverdue {
         at_ms: u64,
@@ -233,7 +243,9 @@ pub enum Violation {
         host: String,
         due_ms: u64,
     },
-    #[error("proxy {proxy} had {host} of {cluster} still ejected at {at_ms} ms, healed long ago")]
+    #[error(
+        "proxy {proxy} still had {host} of {cluster} ejected at {at_ms} ms, long after healing"
+    )]
     StillEjected {
         at_ms: u64,
         proxy: u64,
@@ -381,7 +393,7 @@ impl<'a> Timeline<'a> {
                 taken.connections,
                 limits.connections + pool_allowance,
             ),
-            ("waiting requests", taken.pending, limits.pending),
+            ("pending requests", taken.pending, limits.pending),
             ("requests", taken.requests, limits.requests),
             ("retries", taken.retries, limits.retries.max(budget)),
         ] {

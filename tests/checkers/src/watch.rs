@@ -68,40 +68,42 @@ pub enum Violation {
         event: Write,
         written: Write,
     },
-    #[error("watch {watcher}: event {event:?} is outside of prefix {prefix:?}")]
+    #[error("watch {watcher}: event {event:?} is outside the prefix {prefix:?}")]
     Foreign {
         watcher: String,
         event: Write,
         prefix: String,
     },
-    #[error("watch {watcher}: event {event:?} came after revision {newest}")]
+    #[error("watch {watcher}: event {event:?} was delivered out of order, after revision {newest}")]
     OutOfOrder {
         watcher: String,
         event: Write,
         newest: u64,
     },
-    #[error("watch {watcher}: event {event:?} came twice")]
+    #[error("watch {watcher}: event {event:?} was delivered twice")]
     Repeated { watcher: String, event: Write },
-    #[error("watch {watcher}: write {write:?} was left out before revision {seen}")]
+    #[error("watch {watcher}: write {write:?} was skipped before revision {seen}")]
     Gap {
         watcher: String,
         write: Write,
         seen: u64,
     },
-    #[error("watch {watcher}: progress went back from revision {newest} to {progress}")]
+    #[error("watch {watcher}: progress went backwards from revision {newest} to {progress}")]
     ProgressBack {
         watcher: String,
         newest: u64,
         progress: u64,
     },
-    #[error("watch {watcher}: resumed after revision {after}, but only {delivered} was delivered")]
+    #[error(
+        "watch {watcher}: resumed after revision {after}, but events were delivered only up to {delivered}"
+    )]
     ResumedAhead {
         watcher: String,
         after: u64,
         delivered: u64,
     },
     #[error(
-        "watch {watcher}: a list of revision {revision}, where {delivered} was delivered before"
+        "watch {watcher}: relisted at revision {revision}, although revision {delivered} was already delivered"
     )]
     ListedBack {
         watcher: String,
@@ -109,7 +111,8 @@ pub enum Violation {
         delivered: u64,
     },
     #[error(
-        "watch {watcher}: refused as expired after revision {after}, and nothing after {compacted} is compacted"
+        "watch {watcher}: rejected as expired after revision {after}, but the store is only compacted up to \
+         {compacted}"
     )]
     ExpiredEarly {
         watcher: String,
@@ -117,7 +120,7 @@ pub enum Violation {
         compacted: u64,
     },
     #[error(
-        "watch {watcher}: at revision {revision} it holds {found:?} for {key:?}, which was {expected:?}"
+        "watch {watcher}: at revision {revision} the view has {found:?} for {key:?}, expected {expected:?}"
     )]
     View {
         watcher: String,

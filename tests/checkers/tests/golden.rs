@@ -29,5 +29,8 @@ fn verdicts_match_the_labels() {
         }
         checked += 1;
     }
-    assert!(checked >= 10, "only {checked} golden histories");
+    assert!(
+        checked >= 10,
+        "only {checked} golden histories were checked"
+    );
 }

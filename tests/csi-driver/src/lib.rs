@@ -66,7 +66,10 @@ struct Listener {
 
 impl Listener {
     fn at(path: PathBuf) -> Result<Listener> {
-        std::fs::create_dir_all(path.parent().context("a directory")?)?;
+        std::fs::create_dir_all(
+            path.parent()
+                .context("socket path has no parent directory")?,
+        )?;
         // Left by a process that was killed.
         let _ = std::fs::remove_file(&path);
         let listener = UnixListener::bind(&path).with_context(|| path.display().to_string())?;

@@ -34,7 +34,7 @@ pub fn trireme() -> Result<PathBuf> {
         .find_map(|directory| Some(directory.join("trireme")).filter(|path| path.is_file()));
     found.with_context(|| {
         let own = own.display();
-        format!("there is no trireme beside {own}; build it first (scripts/build.sh)")
+        format!("no trireme binary found next to {own}; build it with scripts/build.sh")
     })
 }
 
@@ -154,12 +154,12 @@ impl Cluster {
             .as_array()
             .and_then(|machines| machines.iter().find(|machine| machine["name"] == name))
             .cloned()
-            .with_context(|| format!("no machine {name}"))
+            .with_context(|| format!("machine {name} not found"))
     }
 
     pub fn pid_of(&self, machine: &str) -> Result<i32> {
         let pid = self.machine(machine)?["process"]["pid"].as_i64();
-        Ok(i32::try_from(pid.context("no process")?)?)
+        Ok(i32::try_from(pid.context("machine has no process")?)?)
     }
 
     /// The leader's name, by `trireme status`.
@@ -170,7 +170,7 @@ impl Cluster {
             .and_then(|servers| servers.iter().find(|server| server["role"] == "leader"))
             .and_then(|server| server["name"].as_str())
             .map(str::to_owned)
-            .context("no server says that it leads")
+            .context("no server reports being the leader")
     }
 
     /// The ends of all logs, for a failure's message.
@@ -205,7 +205,7 @@ impl Cluster {
         let leftovers = self.leftovers(&state)?;
         ensure!(
             leftovers.is_empty(),
-            "trireme down left: {}",
+            "trireme down left resources behind: {}",
             leftovers.join("; ")
         );
         Ok(())
@@ -228,14 +228,14 @@ impl Cluster {
                 leftovers.push(format!("mount {line}"));
             }
         }
-        let id = state["id"].as_str().context("the state has an id")?;
+        let id = state["id"].as_str().context("up.json has no id")?;
         for entry in std::fs::read_dir("/run/netns")?.flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
             if name.starts_with(&format!("trireme-{id}-")) {
                 leftovers.push(format!("namespace {name}"));
             }
         }
-        let bridge = state["bridge"].as_str().context("the state has a bridge")?;
+        let bridge = state["bridge"].as_str().context("up.json has no bridge")?;
         for entry in std::fs::read_dir("/sys/class/net")?.flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
             let is_veth = state["machines"]
@@ -300,7 +300,10 @@ impl Drop for Cluster {
         if let Ok(output) = down
             && !output.status.success()
         {
-            eprintln!("trireme down: {}", String::from_utf8_lossy(&output.stderr));
+            eprintln!(
+                "trireme down failed: {}",
+                String::from_utf8_lossy(&output.stderr)
+            );
         }
     }
 }

@@ -177,5 +177,5 @@ fn dns_response(query: &[u8], zone: &str, address: Ipv4Addr) -> Option<Vec<u8>> 
 }
 
 fn cidr(address: Ipv4Addr) -> Result<Cidr> {
-    Cidr::new(address, 24).context("24 is a prefix length")
+    Cidr::new(address, 24).context("24 is a valid prefix length")
 }

@@ -34,7 +34,7 @@ pub fn get(
     headers: &[(&str, &str)],
 ) -> Result<Response> {
     let mut stream = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT)
-        .with_context(|| format!("connecting to {address}"))?;
+        .with_context(|| format!("failed to connect to {address}"))?;
     stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
     let mut request = format!("GET {path} HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n");
     for (name, value) in headers {
@@ -45,10 +45,10 @@ pub fn get(
     let mut bytes = Vec::new();
     stream
         .read_to_end(&mut bytes)
-        .with_context(|| format!("reading the answer to {host}{path}"))?;
+        .with_context(|| format!("failed to read the response from {host}{path}"))?;
     parse(&bytes).with_context(|| {
         format!(
-            "the answer to {host}{path}: {:?}",
+            "invalid response from {host}{path}: {:?}",
             String::from_utf8_lossy(&bytes)
         )
     })
@@ -58,7 +58,7 @@ fn parse(bytes: &[u8]) -> Result<Response> {
     let end = bytes
         .windows(4)
         .position(|window| window == b"\r\n\r\n")
-        .context("no end of the head")?;
+        .context("response headers are incomplete")?;
     let head = std::str::from_utf8(&bytes[..end])?;
     let mut lines = head.split("\r\n");
     let status = lines.next().and_then(|line| line.split(' ').nth(1));
@@ -74,13 +74,13 @@ fn parse(bytes: &[u8]) -> Result<Response> {
         let length = of("content-length").map_or(Ok(rest.len()), |value| value.parse())?;
         ensure!(
             rest.len() >= length,
-            "{} of {length} bytes of body",
+            "body is truncated: received {} of {length} bytes",
             rest.len()
         );
         rest[..length].to_vec()
     };
     Ok(Response {
-        status: status.context("no status")?.parse()?,
+        status: status.context("response has no status code")?.parse()?,
         body: String::from_utf8_lossy(&body).into_owned(),
         headers,
     })
@@ -92,14 +92,14 @@ fn chunks(mut rest: &[u8]) -> Result<Vec<u8>> {
         let end = rest
             .windows(2)
             .position(|window| window == b"\r\n")
-            .context("no end of a chunk's size")?;
+            .context("chunk size line is incomplete")?;
         let size = std::str::from_utf8(&rest[..end])?;
         let size = usize::from_str_radix(size.split(';').next().unwrap_or_default(), 16)?;
         rest = &rest[end + 2..];
         if size == 0 {
             return Ok(body);
         }
-        ensure!(rest.len() >= size + 2, "a chunk is cut off");
+        ensure!(rest.len() >= size + 2, "chunk is truncated");
         body.extend_from_slice(&rest[..size]);
         rest = &rest[size + 2..];
     }

@@ -10,7 +10,8 @@ use nix::sched::{CloneFlags, unshare};
 /// Does `work` on a thread that has left this machine's network; the processes that it starts are there, too.
 pub fn in_private_network<T: Send>(work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
     let inside = || {
-        enter_namespaces().context("a network of our own (needs root)")?;
+        enter_namespaces()
+            .context("failed to create a private network namespace (requires root)")?;
         work()
     };
     std::thread::scope(|scope| match scope.spawn(inside).join() {
@@ -27,7 +28,7 @@ fn enter_namespaces() -> Result<()> {
     // mounted in.
     let fresh = |kind: &str, target: &str| {
         let mounted = mount(Some(kind), target, Some(kind), MsFlags::empty(), none);
-        mounted.with_context(|| format!("mounting {target}"))
+        mounted.with_context(|| format!("failed to mount {target}"))
     };
     let bind = |from: &str, to: &str| {
         let mounted = mount(
@@ -37,7 +38,7 @@ fn enter_namespaces() -> Result<()> {
             MsFlags::MS_BIND | MsFlags::MS_REC,
             none,
         );
-        mounted.with_context(|| format!("mounting {from} at {to}"))
+        mounted.with_context(|| format!("failed to mount {from} at {to}"))
     };
     const CGROUP_ROOT: &str = "/sys/fs/cgroup";
     fresh("tmpfs", "/run")?;
@@ -48,6 +49,6 @@ fn enter_namespaces() -> Result<()> {
     let up = Command::new("ip")
         .args(["link", "set", "lo", "up"])
         .status()?;
-    ensure!(up.success(), "ip link set lo up: {up}");
+    ensure!(up.success(), "ip link set lo up failed: {up}");
     Ok(())
 }

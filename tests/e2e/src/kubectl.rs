@@ -34,7 +34,7 @@ impl Kubectl {
         let program = peers().join(format!("kubectl-{version}")).join("kubectl");
         if !program.exists() {
             bail!(
-                "{} is missing; scripts/peers.sh fetches it",
+                "{} is missing; run scripts/peers.sh to download it",
                 program.display()
             );
         }
@@ -66,7 +66,7 @@ impl Kubectl {
         self.command(arguments)
             .stdin(Stdio::null())
             .output()
-            .with_context(|| format!("running kubectl {}", arguments.join(" ")))
+            .with_context(|| format!("failed to run kubectl {}", arguments.join(" ")))
     }
 
     /// Its standard output; an error with both outputs when it failed.
@@ -80,7 +80,7 @@ impl Kubectl {
         let output = self.run(arguments)?;
         if output.status.success() {
             bail!(
-                "kubectl {} was to fail and printed: {}",
+                "kubectl {} succeeded unexpectedly and printed: {}",
                 arguments.join(" "),
                 String::from_utf8_lossy(&output.stdout)
             );
@@ -96,7 +96,7 @@ impl Kubectl {
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()
-            .with_context(|| format!("running kubectl {}", arguments.join(" ")))?;
+            .with_context(|| format!("failed to run kubectl {}", arguments.join(" ")))?;
         let stdin = child.stdin.take();
         // It waits for a reader of its answers before it reads on.
         std::thread::scope(|scope| {
@@ -136,7 +136,7 @@ type: kubernetes.io/service-account-token
         all.extend(["-o", "json"]);
         let text = self.ok(&all)?;
         serde_json::from_str(&text)
-            .with_context(|| format!("kubectl {} printed: {text}", all.join(" ")))
+            .with_context(|| format!("kubectl {} printed invalid JSON: {text}", all.join(" ")))
     }
 }
 

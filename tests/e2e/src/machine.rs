@@ -55,9 +55,12 @@ struct Running {
 
 fn run(program: &str, arguments: &[&str]) -> Result<()> {
     let output = Command::new(program).args(arguments).output();
-    let output = output.with_context(|| format!("starting {program}"))?;
+    let output = output.with_context(|| format!("failed to start {program}"))?;
     let stderr = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{program} {arguments:?}: {stderr}");
+    ensure!(
+        output.status.success(),
+        "{program} {arguments:?} failed: {stderr}"
+    );
     Ok(())
 }
 
@@ -68,11 +71,16 @@ pub fn package(directory: &Path) -> Result<PathBuf> {
         .arg(directory)
         .output()?;
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-    ensure!(output.status.success(), "scripts/package.sh: {stderr}");
+    ensure!(
+        output.status.success(),
+        "scripts/package.sh failed: {stderr}"
+    );
     let entries = std::fs::read_dir(directory)?;
     let mut paths = entries.filter_map(|entry| Some(entry.ok()?.path()));
     let is_one = |path: &PathBuf| path.extension().is_some_and(|it| it == "deb");
-    paths.find(is_one).context("no package")
+    paths
+        .find(is_one)
+        .context("scripts/package.sh produced no .deb file")
 }
 
 impl Rack {
@@ -108,7 +116,7 @@ impl Rack {
             changes.display(),
             home.join("work").display()
         );
-        let target = root.to_str().context("a path that is text")?;
+        let target = root.to_str().context("path is not valid UTF-8")?;
         run(
             "mount",
             &["-t", "overlay", "overlay", "-o", &layers, target],
@@ -138,7 +146,7 @@ impl Rack {
         let id = fs::read_to_string("/proc/sys/kernel/random/uuid")?.replace('-', "");
         fs::write(root.join("etc/machine-id"), id)?;
         for file in files {
-            let copy = file.file_name().context("a file's name")?;
+            let copy = file.file_name().context("path has no file name")?;
             fs::copy(file, root.join("root").join(copy))?;
         }
         run("ip", &["netns", "add", name])?;
@@ -160,7 +168,7 @@ impl Rack {
 
     fn machine(&mut self, name: &str) -> Result<&mut Machine> {
         let found = self.machines.iter_mut().find(|one| one.name == name);
-        found.with_context(|| format!("no machine {name}"))
+        found.with_context(|| format!("machine {name} not found"))
     }
 
     pub fn address(&mut self, name: &str) -> Result<String> {
@@ -194,7 +202,7 @@ impl Rack {
             .stdout(log.try_clone()?)
             .stderr(log)
             .spawn()
-            .context("systemd-nspawn, of systemd-container")?;
+            .context("failed to start systemd-nspawn (package systemd-container)")?;
         let of = nspawn.id();
         machine.running = Some(Running { nspawn, init: None });
         let (init, _) = eventually(&format!("{name} has booted"), BOOT_TIMEOUT, || {
@@ -203,7 +211,10 @@ impl Rack {
             let init = children.split_whitespace().next().with_context(console)?;
             let output = inside(init, "systemctl is-system-running").output()?;
             let state = String::from_utf8_lossy(&output.stdout).trim().to_owned();
-            ensure!(matches!(&*state, "running" | "degraded"), "it is {state:?}");
+            ensure!(
+                matches!(&*state, "running" | "degraded"),
+                "system state is {state:?}"
+            );
             Ok(init.parse::<i32>()?)
         })?;
         if let Some(running) = &mut machine.running {
@@ -217,18 +228,18 @@ impl Rack {
         let machine = self.machine(name)?;
         let running = machine.running.take();
         running
-            .with_context(|| format!("{name} is off"))?
+            .with_context(|| format!("{name} is powered off"))?
             .end(Signal::SIGKILL)
     }
 
     /// Empties what a machine that is off has stored, and forgets what was installed.
     pub fn new_disk(&mut self, name: &str) -> Result<()> {
         let machine = self.machine(name)?;
-        ensure!(machine.running.is_none(), "{name} is on");
+        ensure!(machine.running.is_none(), "{name} is still powered on");
         fs::remove_dir_all(machine.home.join("stored"))?;
         fs::create_dir(machine.home.join("stored"))?;
         let root = machine.home.join("root");
-        let target = root.to_str().context("a path that is text")?.to_owned();
+        let target = root.to_str().context("path is not valid UTF-8")?.to_owned();
         run(
             "dpkg",
             &["--root", &target, "--force-all", "--purge", "trireme"],
@@ -240,7 +251,7 @@ impl Rack {
         let machine = self.machine(name)?;
         let running = machine.running.take();
         running
-            .with_context(|| format!("{name} is off"))?
+            .with_context(|| format!("{name} is powered off"))?
             .end(Signal::SIGTERM)?;
         self.power_on(name)
     }
@@ -249,12 +260,12 @@ impl Rack {
     pub fn run(&mut self, name: &str, script: &str) -> Result<String> {
         let machine = self.machine(name)?;
         let init = machine.running.as_ref().and_then(|running| running.init);
-        let init = init.with_context(|| format!("{name} is off"))?;
+        let init = init.with_context(|| format!("{name} is powered off"))?;
         let output = inside(&init.to_string(), script).output()?;
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         ensure!(
             output.status.success(),
-            "on {name}:\n{script}\nwrote {}{}",
+            "script failed on {name}:\n{script}\noutput: {}{}",
             text(&output.stdout),
             text(&output.stderr)
         );

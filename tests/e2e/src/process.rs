@@ -30,7 +30,7 @@ impl Cluster {
     pub fn stop_machine(&self, machine: &str, signal: Signal) -> Result<Vec<String>> {
         let pid = self.pid_of(machine)?;
         let args = process_args(pid, &self.data())?;
-        stop_process(pid, signal).with_context(|| format!("ending {machine}"))?;
+        stop_process(pid, signal).with_context(|| format!("failed to stop {machine}"))?;
         Ok(args)
     }
 
@@ -50,7 +50,9 @@ impl Cluster {
         let entry = self.machine(machine)?;
         let path = |field: &str| -> Result<PathBuf> {
             let text = entry[field].as_str();
-            Ok(text.with_context(|| format!("{machine}: {field}"))?.into())
+            Ok(text
+                .with_context(|| format!("machine {machine} has no {field}"))?
+                .into())
         };
         let log = File::options().append(true).open(path("log")?)?;
         let mut command = Command::new(program);
@@ -79,7 +81,9 @@ impl Cluster {
             .chain([&state["balancer"]])
             .map(|process| {
                 Ok(i32::try_from(
-                    process["pid"].as_i64().context("a process")?,
+                    process["pid"]
+                        .as_i64()
+                        .context("up.json entry has no PID")?,
                 )?)
             })
             .collect::<Result<_>>()?;
@@ -101,8 +105,9 @@ impl Cluster {
         let entry = machines.iter_mut().find(|entry| entry["name"] == machine);
         let start_ticks: u64 = stat(pid)
             .and_then(|fields| fields.get(START_TICKS)?.parse().ok())
-            .with_context(|| format!("{machine} has ended at once"))?;
-        entry.context("a machine")?["process"] = json!({"pid": pid, "start_ticks": start_ticks});
+            .with_context(|| format!("{machine} exited immediately"))?;
+        entry.context("machine not found in up.json")?["process"] =
+            json!({"pid": pid, "start_ticks": start_ticks});
         let path = self.data().join("up.json");
         Ok(std::fs::write(path, serde_json::to_vec_pretty(&state)?)?)
     }
@@ -147,7 +152,7 @@ fn process_args(pid: i32, data: &Path) -> Result<Vec<String>> {
     let of_ours = |arg: &String| Path::new(arg).starts_with(data);
     ensure!(
         args.iter().any(of_ours),
-        "process {pid} is none of this cluster's: {args:?}"
+        "process {pid} does not belong to this cluster: {args:?}"
     );
     Ok(args)
 }
@@ -164,12 +169,12 @@ fn wait_for_exit(pid: i32) -> Result<()> {
         match stat(pid) {
             // Its first thread is a zombie at once; one that waits for the disk holds the store's lock until it ends, too.
             Some(fields) if fields[0] != "Z" || fields[THREADS] != "1" => {
-                bail!("process {pid} still runs")
+                bail!("process {pid} is still running")
             }
             _ => Ok(()),
         }
     };
-    eventually("it ends", STOP_TIMEOUT, check)?;
+    eventually("the process exits", STOP_TIMEOUT, check)?;
     Ok(())
 }
 

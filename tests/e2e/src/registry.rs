@@ -75,13 +75,17 @@ impl Registry {
             address,
             scratch,
         };
-        eventually("the registry answers", Duration::from_secs(20), || {
-            std::net::TcpStream::connect_timeout(
-                &(address, PORT).into(),
-                Duration::from_millis(500),
-            )
-            .context("connecting")
-        })?;
+        eventually(
+            "the registry accepts connections",
+            Duration::from_secs(20),
+            || {
+                std::net::TcpStream::connect_timeout(
+                    &(address, PORT).into(),
+                    Duration::from_millis(500),
+                )
+                .context("connecting")
+            },
+        )?;
         Ok(registry)
     }
 
@@ -133,7 +137,7 @@ impl Registry {
             if let Some(parent) = target.parent() {
                 std::fs::create_dir_all(parent)?;
             }
-            std::fs::copy(file, &target).with_context(|| format!("copying {file}"))?;
+            std::fs::copy(file, &target).with_context(|| format!("failed to copy {file}"))?;
         }
         std::fs::write(root.join("etc/version"), format!("{tag}\n"))?;
         std::fs::write(root.join("etc/passwd"), "root:x:0:0::/:/bin/sh\n")?;
@@ -179,17 +183,19 @@ impl Drop for Registry {
 }
 
 fn path(path: &Path) -> Result<&str> {
-    path.to_str().context("a path that is text")
+    path.to_str().context("path is not valid UTF-8")
 }
 
 fn run(program: &str, arguments: &[&str]) -> Result<()> {
     let output = Command::new(program)
         .args(arguments)
         .output()
-        .with_context(|| format!("running {program} (scripts/setup.sh test installs it)"))?;
+        .with_context(|| {
+            format!("failed to run {program} (install it with `scripts/setup.sh test`)")
+        })?;
     ensure!(
         output.status.success(),
-        "{program} {}: {}",
+        "{program} {} failed: {}",
         arguments.join(" "),
         String::from_utf8_lossy(&output.stderr)
     );
@@ -201,11 +207,11 @@ fn htpasswd(user: &str, password: &str) -> Result<String> {
     let output = Command::new("htpasswd")
         .args(["-nbB", user, password])
         .output()
-        .context("running htpasswd (apache2-utils; scripts/setup.sh test installs it)")?;
+        .context("failed to run htpasswd (package apache2-utils; install it with `scripts/setup.sh test`)")?;
     ensure!(output.status.success(), "htpasswd failed");
     Ok(String::from_utf8(output.stdout)?)
 }
 
 fn cidr(address: Ipv4Addr) -> Result<Cidr> {
-    Cidr::new(address, 24).context("24 is a prefix length")
+    Cidr::new(address, 24).context("24 is a valid prefix length")
 }

@@ -61,7 +61,7 @@ pub fn program(commit: &str, scratch: &Path, shows: &str) -> Result<Option<PathB
             zstd::stream::copy_decode(File::open(&packed)?, File::create(&binary)?)?;
             std::fs::set_permissions(&binary, std::fs::Permissions::from_mode(0o755))
         };
-        unpack().with_context(|| format!("unpacking {}", packed.display()))?;
+        unpack().with_context(|| format!("failed to unpack {}", packed.display()))?;
     }
     Ok(Some(directory.join("trireme")))
 }
@@ -83,11 +83,14 @@ pub fn store(commit: &str, data: &Path, shows: &str) -> Result<Option<Vec<Stored
         let record = data.join("up.json");
         let old_home = format!("/var/tmp/{home}/up");
         let text = std::fs::read_to_string(&record)?;
-        ensure!(text.contains(&old_home), "up.json names no {old_home}");
-        let text = text.replace(&old_home, data.to_str().context("a path that is text")?);
+        ensure!(
+            text.contains(&old_home),
+            "up.json does not contain {old_home}"
+        );
+        let text = text.replace(&old_home, data.to_str().context("path is not valid UTF-8")?);
         Ok(std::fs::write(&record, text)?)
     };
-    unpack().with_context(|| format!("unpacking {}", packed.display()))?;
+    unpack().with_context(|| format!("failed to unpack {}", packed.display()))?;
     Ok(Some(objects))
 }
 

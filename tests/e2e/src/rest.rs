@@ -41,8 +41,8 @@ impl RestResponse {
         let mut documents = serde_json::Deserializer::from_str(&self.text).into_iter();
         documents
             .next()
-            .with_context(|| format!("{} without a body", self.code))?
-            .with_context(|| format!("{} with a body that is no JSON: {}", self.code, self.text))
+            .with_context(|| format!("{} response has no body", self.code))?
+            .with_context(|| format!("{} response has a non-JSON body: {}", self.code, self.text))
     }
 }
 
@@ -119,7 +119,7 @@ impl Rest {
             // No pause for a `100 Continue`.
             command.args(["--header", "Expect:", "--data-binary", "@-"]);
         }
-        let mut child = command.spawn().context("running curl")?;
+        let mut child = command.spawn().context("failed to run curl")?;
         let mut input = child.stdin.take().context("piped")?;
         // A server that has refused reads no further, and says so in its answer.
         let _ = input.write_all(body);
@@ -129,7 +129,9 @@ impl Rest {
         if !output.status.success() {
             bail!("{}", String::from_utf8_lossy(&output.stderr).trim());
         }
-        let (text, code) = text.rsplit_once('\n').context("curl printed no code")?;
+        let (text, code) = text
+            .rsplit_once('\n')
+            .context("curl printed no status code")?;
         Ok(RestResponse {
             code: code.parse()?,
             text: text.to_owned(),
@@ -140,7 +142,7 @@ impl Rest {
     pub fn get_all(&self, paths: &[String]) -> Result<Vec<Value>> {
         let mut command = self.command();
         command.args(paths.iter().map(|path| format!("{}{path}", self.server)));
-        let output = command.output().context("running curl")?;
+        let output = command.output().context("failed to run curl")?;
         ensure!(
             output.status.success(),
             "{}",
@@ -152,7 +154,7 @@ impl Rest {
         let documents = documents?;
         ensure!(
             documents.len() == paths.len(),
-            "{} answers to {} requests",
+            "received {} responses to {} requests",
             documents.len(),
             paths.len()
         );

@@ -58,7 +58,7 @@ impl Servers {
 
     /// Their names, the leader's first.
     pub fn leader_first(&self) -> Result<Vec<String>> {
-        let (leader, _) = eventually("a leader is known", TIMEOUT, || {
+        let (leader, _) = eventually("a leader is elected", TIMEOUT, || {
             let all = self.status()?;
             let leader = all.iter().find(|one| one.role == "leader");
             let server = leader.and_then(|one| one.server.clone());
@@ -76,7 +76,7 @@ impl Servers {
         eventually("the server is a healthy member again", TIMEOUT, || {
             let all = self.status()?;
             let own = all.iter().find(|one| i64::from(one.pid) == i64::from(pid));
-            let own = own.with_context(|| format!("it does not answer: {all:?}"))?;
+            let own = own.with_context(|| format!("the server does not respond: {all:?}"))?;
             let newest = all.iter().map(|one| one.applied_index).max().unwrap_or(0);
             let caught_up = own.applied_index + LAG_ENTRIES >= newest;
             ensure!(own.healthy && caught_up, "{all:?}");
@@ -94,7 +94,9 @@ impl Servers {
         let all = self.status()?;
         let mut servers = all.into_iter().filter_map(|one| one.server);
         let server = servers.find(|server| server.name == name);
-        let id = server.with_context(|| format!("no server {name}"))?.id;
+        let id = server
+            .with_context(|| format!("server {name} not found"))?
+            .id;
         self.runtime.block_on(self.client.remove_server(id))?;
         Ok(())
     }

@@ -52,7 +52,7 @@ impl Writer {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
-            .context("the Python client (scripts/peers.sh fetches it)")?;
+            .context("failed to start the Python client (run scripts/peers.sh to download it)")?;
         let input = child.stdin.take();
         let output = BufReader::new(child.stdout.take().context("piped")?);
         let writes: Arc<Mutex<Vec<Acknowledged>>> = Arc::default();
@@ -61,12 +61,19 @@ impl Writer {
             move || {
                 for line in output.lines() {
                     let line: Value = serde_json::from_str(&line?)?;
-                    let number = |field: &str| line[field].as_u64().context("a number");
+                    let number = |field: &str| {
+                        line[field]
+                            .as_u64()
+                            .context("writer output lacks a numeric field")
+                    };
                     let seconds = line["seconds"].as_f64().context("seconds")?;
                     let acknowledged = Acknowledged {
                         write: Write {
                             revision: number("revision")?,
-                            key: line["name"].as_str().context("a name")?.to_owned(),
+                            key: line["name"]
+                                .as_str()
+                                .context("writer output has no name")?
+                                .to_owned(),
                             value: Some(number("value")?),
                         },
                         waited: Duration::from_secs_f64(seconds),
@@ -94,7 +101,7 @@ impl Writer {
     pub fn wait_for_progress(&self) -> Result<()> {
         // One may have been on its way.
         let wanted = self.count() + 2;
-        eventually("writes go on", TIMEOUT, || {
+        eventually("writes make progress", TIMEOUT, || {
             let count = self.count();
             ensure!(count >= wanted, "{count} writes so far");
             Ok(())
@@ -113,11 +120,14 @@ impl Writer {
     pub fn finish(mut self) -> Result<Vec<Acknowledged>> {
         drop(self.input.take());
         let status = self.child.wait()?;
-        let reader = self.reader.take().context("a reader")?;
+        let reader = self.reader.take().context("reader thread is missing")?;
         reader
             .join()
             .map_err(|_| anyhow::anyhow!("the reader panicked"))??;
-        ensure!(status.success(), "the writer: {status}, see above");
+        ensure!(
+            status.success(),
+            "the writer failed with {status}; see its output above"
+        );
         Ok(locked(&self.acknowledged).clone())
     }
 }
@@ -172,7 +182,7 @@ impl Watch {
 
     /// Waits until it has been told of `revision`; answers all that it was told.
     pub fn finish(mut self, revision: u64) -> Result<Watcher> {
-        eventually("the watch is told of the last write", TIMEOUT, || {
+        eventually("the watch receives the last write", TIMEOUT, || {
             let newest = locked(&self.shared).newest;
             let ended = self.reader.as_ref().is_none_or(JoinHandle::is_finished);
             ensure!(
@@ -227,7 +237,7 @@ fn run_watch(shared: &Mutex<Shared>, rest: &Rest, url: &str) -> Result<()> {
                 .arg(format!("{url}&resourceVersion={after}"))
                 .stdin(Stdio::null())
                 .stdout(Stdio::piped());
-            let mut curl = command.spawn().context("running curl")?;
+            let mut curl = command.spawn().context("failed to run curl")?;
             let output = curl.stdout.take().context("piped")?;
             shared.record.sessions.push(Session {
                 after,
@@ -249,7 +259,11 @@ fn run_watch(shared: &Mutex<Shared>, rest: &Rest, url: &str) -> Result<()> {
                 Observation::Event(write) => write.revision,
                 Observation::Progress(revision) => *revision,
             };
-            let session = shared.record.sessions.last_mut().context("a session")?;
+            let session = shared
+                .record
+                .sessions
+                .last_mut()
+                .context("no watch session is open")?;
             session.observations.push(observation);
         }
         let curl = locked(shared).curl.take();
@@ -267,16 +281,23 @@ fn observation(event: &Value) -> Result<Option<Observation>> {
     let object = &event["object"];
     let metadata = &object["metadata"];
     let revision = || -> Result<u64> {
-        let text = metadata["resourceVersion"].as_str().context("a revision")?;
+        let text = metadata["resourceVersion"]
+            .as_str()
+            .context("event has no resourceVersion")?;
         Ok(text.parse()?)
     };
     match event["type"].as_str() {
         Some("BOOKMARK") => Ok(Some(Observation::Progress(revision()?))),
         Some("ADDED" | "MODIFIED") => {
-            let value = object["data"]["value"].as_str().context("a value")?;
+            let value = object["data"]["value"]
+                .as_str()
+                .context("event has no value")?;
             Ok(Some(Observation::Event(Write {
                 revision: revision()?,
-                key: metadata["name"].as_str().context("a name")?.to_owned(),
+                key: metadata["name"]
+                    .as_str()
+                    .context("event has no name")?
+                    .to_owned(),
                 value: Some(value.parse()?),
             })))
         }
@@ -288,7 +309,7 @@ fn observation(event: &Value) -> Result<Option<Observation>> {
                 object
             };
             let is_retryable = matches!(status["code"].as_u64(), Some(429 | 500 | 503 | 504));
-            ensure!(is_retryable, "the watch was told: {event}");
+            ensure!(is_retryable, "unexpected watch error: {event}");
             Ok(None)
         }
     }

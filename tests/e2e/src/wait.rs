@@ -21,7 +21,10 @@ pub fn eventually<T>(
             Err(reason) => reason,
         };
         if begin.elapsed() > timeout {
-            bail!("{what}: not within {} s: {reason:#}", timeout.as_secs_f64());
+            bail!(
+                "{what}: timed out after {} s: {reason:#}",
+                timeout.as_secs_f64()
+            );
         }
         std::thread::sleep(POLL_INTERVAL);
     }

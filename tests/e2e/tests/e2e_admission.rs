@@ -38,7 +38,7 @@ impl Webhook {
         let gateway = state["ipv6"]["gateway"]
             .as_str()
             .or(state["gateway"].as_str());
-        let gateway: IpAddr = gateway.context("the bridge's address")?.parse()?;
+        let gateway: IpAddr = gateway.context("up.json has no gateway address")?.parse()?;
         let listener = TcpListener::bind((gateway, 0))?;
         let address = listener.local_addr()?;
         let key = KeyPair::generate()?;
@@ -56,7 +56,7 @@ impl Webhook {
                 let config = config.clone();
                 thread::spawn(move || {
                     if let Err(error) = handle_review(config, stream) {
-                        println!("the webhook: {error:#}");
+                        println!("webhook request failed: {error:#}");
                     }
                 });
             }
@@ -94,7 +94,11 @@ fn handle_review(config: Arc<ServerConfig>, stream: TcpStream) -> Result<()> {
             break;
         }
         if path.is_empty() {
-            path = line.split(' ').nth(1).context("no path")?.to_owned();
+            path = line
+                .split(' ')
+                .nth(1)
+                .context("request line has no path")?
+                .to_owned();
         }
         if let Some((name, value)) = line.split_once(':')
             && name.eq_ignore_ascii_case("content-length")
@@ -143,7 +147,7 @@ fn webhooks_and_policies_are_enforced() -> Result<()> {
 }
 
 #[test]
-#[ignore = "the same once more, in a cluster of IPv6"]
+#[ignore = "repeats the webhook test in an IPv6 cluster"]
 fn webhooks_are_reached_over_ipv6() -> Result<()> {
     let cidrs = [
         ("TRIREME_CLUSTER_CIDR", "fd42::/56"),
@@ -205,7 +209,7 @@ ports: [{{name: https, port: {port}}}]
         "many",
         "--image=trireme.local/hello",
     ])?;
-    eventually("the deployment's pod is changed, too", TIMEOUT, || {
+    eventually("the Deployment's pod is mutated too", TIMEOUT, || {
         let pods = new.json(&["get", "pods", "-l", "app=many"])?;
         ensure!(
             pods["items"]
@@ -258,7 +262,10 @@ spec: {policyName: few, validationActions: [Deny]}
         "ValidatingAdmissionPolicy 'few' with binding 'few' denied request: at most 3, not 5";
     for server in SERVERS {
         let address = cluster.machine(server)?["address"].clone();
-        let address = format!("https://{}:6443", address.as_str().context("an address")?);
+        let address = format!(
+            "https://{}:6443",
+            address.as_str().context("machine has no address")?
+        );
         let arguments = [
             "--server",
             &address,
@@ -269,12 +276,12 @@ spec: {policyName: few, validationActions: [Deny]}
             "--image=trireme.local/hello",
             "--dry-run=server",
         ];
-        let (_, took) = eventually("the policy is in force", PROPAGATION_TIMEOUT, || {
+        let (_, took) = eventually("the policy is enforced", PROPAGATION_TIMEOUT, || {
             let error = kubectl.fails(&arguments)?;
             ensure!(error.contains(expected), "{error}");
             Ok(())
         })?;
-        println!("in force at {server} after {took:?}");
+        println!("enforced on {server} after {took:?}");
     }
     let arguments = [
         "create",

@@ -67,7 +67,7 @@ fn condition<'a>(pod: &'a Value, name: &str) -> &'a Value {
 fn text(value: &Value) -> Result<&str> {
     value
         .as_str()
-        .with_context(|| format!("{value} is no text"))
+        .with_context(|| format!("{value} is not a string"))
 }
 
 fn wait_for<T>(what: &str, check: impl FnMut() -> Result<T>) -> Result<T> {
@@ -154,13 +154,13 @@ impl Mesh {
             format!("URI={}", identity(from)),
             format!("By={}", identity(to)),
         ];
-        self.expect_call(from, to, "by mutual TLS", |it| {
+        self.expect_call(from, to, "with mTLS", |it| {
             it.status == 200 && ends.iter().all(|end| it.body.contains(end))
         })
     }
 
     fn expect_plaintext(&self, from: App, to: App) -> Result<()> {
-        self.expect_call(from, to, "in the clear", |it| {
+        self.expect_call(from, to, "in plaintext", |it| {
             it.status == 200 && !it.body.contains("spiffe://")
         })
     }
@@ -190,11 +190,14 @@ impl Mesh {
     }
 
     fn kill_proxy(&self, node: &str) -> Result<()> {
-        let pid = self.proxy(node).context("no proxy runs")?;
+        let pid = self.proxy(node).context("the node proxy is not running")?;
         kill(Pid::from_raw(pid), Signal::SIGKILL)?;
-        wait_for("the proxy has ended", || {
+        wait_for("the proxy exits", || {
             let threads = std::fs::read_dir(format!("/proc/{pid}/task")).map_or(0, Iterator::count);
-            ensure!(self.proxy(node) != Some(pid) && threads <= 1, "it runs");
+            ensure!(
+                self.proxy(node) != Some(pid) && threads <= 1,
+                "the proxy is still running"
+            );
             Ok(())
         })
     }
@@ -213,7 +216,7 @@ fn start(mesh: &Mesh) -> Result<()> {
         NODES
             .iter()
             .all(|node| !mesh.data_of(node).join("mesh").exists()),
-        "a proxy that nobody needs"
+        "a node proxy was started before any pod was enrolled"
     );
     let mut items = vec![
         json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "shop", "labels": {LABEL: "ambient"}}}),
@@ -294,7 +297,7 @@ kind: PeerAuthentication
 metadata: {name: strict, namespace: shop}
 spec: {mtls: {mode: STRICT}}",
     )?;
-    mesh.expect_call(OUTSIDER, WEB, "in vain", |it| it.status == 502)?;
+    mesh.expect_call(OUTSIDER, WEB, "and fails", |it| it.status == 502)?;
     mesh.kubectl.apply(
         "apiVersion: security.istio.io/v1
 kind: AuthorizationPolicy
@@ -303,7 +306,7 @@ spec:
   selector: {matchLabels: {app: web}}
   rules: [{from: [{source: {principals: [cluster.local/ns/shop/sa/caller]}}]}]",
     )?;
-    mesh.expect_call(SIDE, WEB, "and is refused", |it| it.status == 403)?;
+    mesh.expect_call(SIDE, WEB, "and is denied", |it| it.status == 403)?;
     mesh.expect_mtls(CALLER, WEB)?;
     mesh.prints(
         "explain route -n sidecars --from deploy/side --to http://web.shop/",
@@ -338,9 +341,9 @@ fn telemetry(mesh: &Mesh) -> Result<()> {
     }
     let mut tap = mesh.trireme("mesh tap -n shop deploy/web --count 1")?;
     let mut tap = tap.stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
-    let seen = wait_for("a tap sees a request", || {
+    let seen = wait_for("the tap captures a request", || {
         mesh.call(&caller, WEB)?;
-        tap.try_wait()?.context("it waits")
+        tap.try_wait()?.context("the tap is still waiting")
     });
     tap.kill()?;
     let printed = String::from_utf8(tap.wait_with_output()?.stdout)?;
@@ -353,7 +356,7 @@ fn telemetry(mesh: &Mesh) -> Result<()> {
 }
 
 fn no_start_without_the_proxy(mesh: &Mesh) -> Result<()> {
-    let pod = wait_for("the condition says what holds the pod up", || {
+    let pod = wait_for("the condition reports why the pod is blocked", || {
         let pod = mesh.wait_for_condition(CUT_OFF, Some("False"))?;
         ensure!(
             text(&condition(&pod, CONDITION)["message"])?.contains("network policy"),
@@ -385,7 +388,7 @@ fn killed_agent(mesh: &Mesh) -> Result<()> {
     mesh.expect_mtls(LATE, SIDE)?;
     ensure!(
         proxy.is_some() && mesh.proxy("node-2") == proxy,
-        "another proxy"
+        "the node proxy was restarted"
     );
     let web = mesh.pod(WEB)?;
     ensure!(condition(&web, CONDITION)["status"] == "True", "{web}");
@@ -407,14 +410,17 @@ fn killed_proxy(mesh: &Mesh) -> Result<()> {
         };
         anyhow::Ok([call(&outsider, &late)?, call(&late, &outsider)?])
     };
-    wait_for("both ways are open", || {
+    wait_for("traffic passes in both directions", || {
         let codes = both_ways()?;
         ensure!(codes == [200; 2], "{codes:?}");
         Ok(())
     })?;
     mesh.kill_proxy("node-2")?;
     let codes = both_ways()?;
-    ensure!(codes == [502; 2], "without a proxy: {codes:?}");
+    ensure!(
+        codes == [502; 2],
+        "unexpected status codes without a proxy: {codes:?}"
+    );
     mesh.cluster
         .start_machine("node-2", &e2e::cluster::trireme()?, &args)?;
     mesh.expect_mtls(CALLER, LATE)
@@ -426,7 +432,7 @@ fn unenrollment(mesh: &Mesh) -> Result<()> {
             let orders = std::fs::read_dir(mesh.data_of(node).join("mesh/pods"))?.count();
             ensure!(
                 orders == 0 && mesh.proxy(node).is_none(),
-                "{orders} pods are served"
+                "{orders} pods are still enrolled"
             );
             Ok(())
         })
@@ -442,7 +448,7 @@ fn unenrollment(mesh: &Mesh) -> Result<()> {
         mesh.expect_plaintext(app, WEB)?;
     }
     mesh.kubectl(&format!("label namespace shop {LABEL}=ambient"))?;
-    mesh.expect_call(SIDE, WEB, "and is refused again", |it| it.status == 403)?;
+    mesh.expect_call(SIDE, WEB, "and is denied again", |it| it.status == 403)?;
     // Their probes have asked the applications all the time.
     for app in [WEB, LATE] {
         let status = &mesh.pod(app)?["status"];
@@ -475,7 +481,7 @@ fn label_enrolls_pods_in_ambient_mesh() -> Result<()> {
     }
     ensure!(
         mesh.proxy("node-2").is_some(),
-        "no proxy is left to take down"
+        "expected a running proxy for `trireme down` to stop"
     );
     mesh.cluster.down()
 }
@@ -516,11 +522,15 @@ fn is_token_valid(mesh: &Mesh, token: &str) -> Result<bool> {
 /// `set_clock` lets more than a token's life pass, for all but the proxies. Certificates must be short already.
 fn token_renewal(mesh: &Mesh, set_clock: impl Fn() -> std::io::Result<()>) -> Result<()> {
     let all_are = |valid: bool, tokens: &[String]| {
-        ensure!(tokens.len() == 2, "{} pods are served", tokens.len());
+        ensure!(
+            tokens.len() == 2,
+            "expected 2 enrolled pods, found {}",
+            tokens.len()
+        );
         for token in tokens {
             ensure!(
                 is_token_valid(mesh, token)? == valid,
-                "a token is not {valid}"
+                "expected token validity to be {valid}"
             );
         }
         Ok(())
@@ -529,20 +539,23 @@ fn token_renewal(mesh: &Mesh, set_clock: impl Fn() -> std::io::Result<()>) -> Re
     all_are(true, &first)?;
     let before = certificates(mesh)?;
     set_clock()?;
-    wait_for("the first tokens have ended", || all_are(false, &first))?;
-    wait_for("the proxies have new ones", || {
+    wait_for("the initial tokens expire", || all_are(false, &first))?;
+    wait_for("the proxies have new tokens", || {
         all_are(true, &tokens(mesh)?)
     })?;
-    wait_for("they get certificates by them", || {
-        for (now, before) in certificates(mesh)?.iter().zip(&before) {
-            let begins = text(&now["chain"][0]["valid_from"])?;
-            let ended = text(&before["chain"][0]["expiration_time"])?;
-            ensure!(begins > ended, "{now}");
-        }
-        Ok(())
-    })?;
+    wait_for(
+        "the proxies obtain certificates with the new tokens",
+        || {
+            for (now, before) in certificates(mesh)?.iter().zip(&before) {
+                let begins = text(&now["chain"][0]["valid_from"])?;
+                let ended = text(&before["chain"][0]["expiration_time"])?;
+                ensure!(begins > ended, "{now}");
+            }
+            Ok(())
+        },
+    )?;
     // By the proxies' clocks those begin in half a day.
-    mesh.expect_call(CALLER, WEB, "in vain", |it| it.status == 503)
+    mesh.expect_call(CALLER, WEB, "and fails", |it| it.status == 503)
 }
 
 /// Makes certificates short, and gives every request a handshake of its own.
@@ -567,17 +580,20 @@ spec: {host: web, trafficPolicy: {connectionPool: {http: {maxRequestsPerConnecti
     mesh.expect_mtls(CALLER, WEB)?;
     mesh.kubectl("-n istio-system annotate secret istio-ca-secret mesh.trireme.io/rotate=now")?;
     let (caller, mut lost) = (mesh.pod(CALLER)?, Vec::new());
-    eventually("only a new root is believed", 4 * TIMEOUT, || {
+    eventually("only the new root is trusted", 4 * TIMEOUT, || {
         let responses = (0..4).map(|_| mesh.call(&caller, WEB));
         lost.extend(responses.filter(|it| !it.as_ref().is_ok_and(|it| it.status == 200)));
         for (now, old) in certificates(mesh)?.iter().zip(&old) {
             let roots = &now["roots"];
             ensure!(
                 roots[0].is_object() && roots[1].is_null(),
-                "two roots: {now}"
+                "expected exactly one root: {now}"
             );
             let serial = |of: &Value| of["roots"][0]["serial_number"].clone();
-            ensure!(serial(now) != serial(old), "the old root: {now}");
+            ensure!(
+                serial(now) != serial(old),
+                "the old root is still in use: {now}"
+            );
         }
         Ok(())
     })?;
@@ -592,7 +608,7 @@ spec: {host: web, trafficPolicy: {connectionPool: {http: {maxRequestsPerConnecti
 fn pods_survive_token_expiry_and_root_rotation_with_clock_skew() -> Result<()> {
     ensure!(
         std::fs::exists(FAKETIME)?,
-        "scripts/setup.sh test installs {FAKETIME}"
+        "{FAKETIME} is missing; install it with `scripts/setup.sh test`"
     );
     let clock = tempfile::NamedTempFile::new()?;
     // In place and of one length: whoever reads meanwhile finds one or the other.
@@ -624,7 +640,7 @@ fn pods_survive_token_expiry_and_root_rotation_with_clock_skew() -> Result<()> {
         token_renewal(&mesh, || set_clock(b"+780m"))?;
         ensure!(
             NODES.map(|node| mesh.proxy(node)) == proxies,
-            "other proxies"
+            "a node proxy was restarted"
         );
         Ok(())
     };

@@ -37,7 +37,7 @@ fn busy_pod_is_measured_and_autoscaled() -> Result<()> {
             registry.host()
         ),
     )?;
-    let mirrors = mirrors.to_str().context("a path that is text")?;
+    let mirrors = mirrors.to_str().context("path is not valid UTF-8")?;
     let up = [
         "--servers",
         "1",
@@ -63,13 +63,17 @@ fn busy_pod_is_measured_and_autoscaled() -> Result<()> {
 /// The amount before a unit, in a column of a table's only row.
 fn amount(table: &str, column: usize, unit: &str) -> Result<u64> {
     let mut cells = table.split_whitespace();
-    let cell = cells.nth(column).context("a cell")?;
-    let number = cell.strip_suffix(unit).context("its unit")?;
-    number.parse().with_context(|| format!("{cell} in {table}"))
+    let cell = cells.nth(column).context("table has too few columns")?;
+    let number = cell
+        .strip_suffix(unit)
+        .context("cell has an unexpected unit")?;
+    number
+        .parse()
+        .with_context(|| format!("invalid number {cell} in {table}"))
 }
 
 fn check_top(kubectl: &Kubectl) -> Result<()> {
-    eventually("the busy pod shows", TIMEOUT, || {
+    eventually("kubectl top shows the busy pod", TIMEOUT, || {
         let pods = kubectl.ok(&["top", "pods", "--containers", "--no-headers"])?;
         ensure!(pods.lines().count() == 1, "{pods}");
         ensure!(amount(&pods, 2, "m")? >= 100, "{pods}");
@@ -97,14 +101,17 @@ fn check_scraping(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
         "pod_cpu_usage_seconds_total{",
         "node_memory_working_set_bytes ",
     ] {
-        ensure!(page.contains(series), "{series} in {page}");
+        ensure!(page.contains(series), "{series} is missing from {page}");
     }
     kubectl.ok(&["create", "serviceaccount", "scraper"])?;
     let token = kubectl.ok(&["create", "token", "scraper"])?;
     let admin = Rest::of_kubeconfig(kubectl.kubeconfig(), cluster.scratch())?;
     let address = cluster.machine(node)?["address"].clone();
     let agent = Rest {
-        server: format!("https://{}:10250", address.as_str().context("an address")?),
+        server: format!(
+            "https://{}:10250",
+            address.as_str().context("machine has no address")?
+        ),
         ..admin.with(Credential::Token(token.trim().to_owned()))
     };
     // A refusal counts for a while, so it is another page that is refused.
@@ -140,7 +147,7 @@ fn check_scraping(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
 fn check_scaling(kubectl: &Kubectl) -> Result<()> {
     let size = ["--cpu=50%", "--min=1", "--max=3"];
     kubectl.ok(&[&["autoscale", "deployment", "busy"][..], &size].concat())?;
-    eventually("there are as many as there may be", TIMEOUT, || {
+    eventually("the Deployment scales to maxReplicas", TIMEOUT, || {
         let deployment = kubectl.json(&["get", "deployment", "busy"])?;
         let ready = &deployment["status"]["readyReplicas"];
         ensure!(
@@ -152,7 +159,10 @@ fn check_scaling(kubectl: &Kubectl) -> Result<()> {
     })?;
     let description = kubectl.ok(&["describe", "hpa", "busy"])?;
     for part in ["SuccessfulRescale", "TooManyReplicas", "ValidMetricFound"] {
-        ensure!(description.contains(part), "{part} in {description}");
+        ensure!(
+            description.contains(part),
+            "{part} is missing from {description}"
+        );
     }
     let output = kubectl.ok(&["get", "hpa", "busy", "--no-headers"])?;
     ensure!(

@@ -71,11 +71,11 @@ impl Table {
     }
 
     fn finish(self) -> Result<()> {
-        println!("{:<14} {:<44} refused with", "client", "case");
+        println!("{:<14} {:<44} rejected with", "client", "case");
         for (client, name, seen) in &self.rows {
             println!("{client:<14} {name:<44} {seen}");
         }
-        println!("{} cases, {} wrong", self.rows.len(), self.failures.len());
+        println!("{} cases, {} failed", self.rows.len(), self.failures.len());
         ensure!(self.failures.is_empty(), "{}", self.failures.join("\n"));
         Ok(())
     }
@@ -87,7 +87,9 @@ fn collections(rest: &Rest) -> Result<Vec<String>> {
     let mut paths = vec!["/api/v1".to_owned()];
     for group in groups["groups"].as_array().context("groups")? {
         for version in group["versions"].as_array().context("versions")? {
-            let version = version["groupVersion"].as_str().context("a version")?;
+            let version = version["groupVersion"]
+                .as_str()
+                .context("discovery entry has no groupVersion")?;
             paths.push(format!("/apis/{version}"));
         }
     }
@@ -97,7 +99,9 @@ fn collections(rest: &Rest) -> Result<Vec<String>> {
             let listed = resource["verbs"]
                 .as_array()
                 .is_some_and(|verbs| verbs.iter().any(|verb| verb == "list"));
-            let name = resource["name"].as_str().context("a name")?;
+            let name = resource["name"]
+                .as_str()
+                .context("discovery resource has no name")?;
             // Heartbeats, and what nodes tell of themselves.
             if listed && !matches!(name, "leases" | "nodes" | "events") {
                 collections.push(format!("{path}/{name}"));
@@ -111,7 +115,7 @@ fn collections(rest: &Rest) -> Result<Vec<String>> {
 fn versions(rest: &Rest, collections: &[String]) -> Result<BTreeMap<String, String>> {
     let mut versions = BTreeMap::new();
     for (collection, list) in collections.iter().zip(rest.get_all(collections)?) {
-        for item in list["items"].as_array().context("a list")? {
+        for item in list["items"].as_array().context("response has no items")? {
             let text = |field: &str| item["metadata"][field].as_str().unwrap_or_default();
             let key = format!("{collection}/{}/{}", text("namespace"), text("name"));
             versions.insert(key, text("resourceVersion").to_owned());
@@ -129,7 +133,7 @@ fn invalid_input_is_rejected_like_kubernetes_without_side_effects() -> Result<()
     let all = || -> Result<()> {
         let kubectl = cluster.kubectl(VERSIONS[1])?;
         let rest = Rest::of_kubeconfig(kubectl.kubeconfig(), cluster.scratch())?;
-        eventually("the default service account", TIMEOUT, || {
+        eventually("the default ServiceAccount exists", TIMEOUT, || {
             kubectl.ok(&["get", "serviceaccount", "default"])
         })?;
         kubectl.ok(&["create", "configmap", "there", "--from-literal=key=one"])?;
@@ -234,7 +238,7 @@ fn kubectl_cases(table: &mut Table, kubectl: &Kubectl, version: &str, stale: &st
             )],
         ),
         (
-            "wrong type, unchecked by the client",
+            "wrong type, without client validation",
             unchecked,
             &wrong_type,
             vec!["(BadRequest)", "spec.replicas of type int32"],
@@ -274,7 +278,7 @@ fn kubectl_cases(table: &mut Table, kubectl: &Kubectl, version: &str, stale: &st
             vec!["(RequestEntityTooLarge)", "limit is 1572864"],
         ),
         (
-            "mount of a volume that is not named",
+            "mount of an undefined volume",
             create,
             &no_volume,
             vec![
@@ -305,7 +309,7 @@ fn kubectl_cases(table: &mut Table, kubectl: &Kubectl, version: &str, stale: &st
             ],
         ),
         (
-            "quantity that is none",
+            "invalid quantity",
             create,
             &bad_memory,
             vec![
@@ -324,31 +328,31 @@ fn kubectl_cases(table: &mut Table, kubectl: &Kubectl, version: &str, stale: &st
         table.case(&client, name, || {
             let output = kubectl.with_input(arguments, input)?;
             let text = String::from_utf8_lossy(&output.stderr).into_owned();
-            ensure!(!output.status.success(), "it was taken");
+            ensure!(!output.status.success(), "the input was accepted");
             for expected in &expected {
-                ensure!(text.contains(expected), "{expected:?} is not in {text:?}");
+                ensure!(text.contains(expected), "expected {expected:?} in {text:?}");
             }
             Ok(first_line(&text))
         })?;
     }
     let by_arguments: [(&str, &[&str], &str); 4] = [
         (
-            "absent object",
+            "missing object",
             &["get", "configmap", "gone"],
             "(NotFound): configmaps \"gone\" not found",
         ),
         (
-            "deletion of what is absent",
+            "deletion of a missing object",
             &["delete", "deployment", "gone"],
             "(NotFound): deployments.apps \"gone\" not found",
         ),
         (
-            "selector of a field that has none",
+            "unsupported field selector",
             &["get", "pods", "--field-selector", "spec.nothing=x"],
             "(BadRequest)",
         ),
         (
-            "permanent namespace",
+            "deletion of a protected namespace",
             &["delete", "namespace", "kube-system"],
             "(Forbidden): namespaces \"kube-system\" is forbidden: this namespace may not be deleted",
         ),
@@ -356,7 +360,7 @@ fn kubectl_cases(table: &mut Table, kubectl: &Kubectl, version: &str, stale: &st
     for (name, arguments, expected) in by_arguments {
         table.case(&client, name, || {
             let text = kubectl.fails(arguments)?;
-            ensure!(text.contains(expected), "{expected:?} is not in {text:?}");
+            ensure!(text.contains(expected), "expected {expected:?} in {text:?}");
             Ok(first_line(&text))
         })?;
     }
@@ -411,7 +415,11 @@ fn check(response: &e2e::rest::RestResponse, expected: &ExpectedError) -> Result
         || status["details"]["causes"]
             .as_array()
             .is_some_and(|causes| causes.iter().any(|cause| cause["field"] == expected.field));
-    ensure!(right && named, "answered {}: {status}", response.code);
+    ensure!(
+        right && named,
+        "unexpected response {}: {status}",
+        response.code
+    );
     Ok(first_line(&seen))
 }
 
@@ -443,7 +451,7 @@ fn raw_cases(table: &mut Table, rest: &Rest, stale: &str) -> Result<()> {
             expected_error(400, "BadRequest", "yaml")),
         ("not an object", "POST", CONFIG_MAPS.into(), JSON, "[1]".into(),
             expected_error(400, "BadRequest", "")),
-        ("media type that is none", "POST", CONFIG_MAPS.into(), "text/plain", "x".into(),
+        ("unsupported media type", "POST", CONFIG_MAPS.into(), "text/plain", "x".into(),
             expected_error(415, "UnsupportedMediaType", "application/json")),
         ("unknown field", "POST", strict(DEPLOYMENTS), JSON,
             deployment(&|it| it["spec"]["template"]["spec"]["containers"][0]["imag"] = "y".into()),
@@ -468,22 +476,22 @@ fn raw_cases(table: &mut Table, rest: &Rest, stale: &str) -> Result<()> {
             expected_error(409, "Conflict", "Precondition failed")),
         ("oversized object", "POST", CONFIG_MAPS.into(), JSON, config_map("big", &big),
             expected_error(413, "RequestEntityTooLarge", "limit is 1572864")),
-        ("mount of a volume that is not named", "POST", PODS.into(), JSON, volume.to_string(),
+        ("mount of an undefined volume", "POST", PODS.into(), JSON, volume.to_string(),
             invalid("spec.containers[0].volumeMounts[0].name", "Not found: \"nothing\"")),
         ("negative replicas", "POST", DEPLOYMENTS.into(), JSON,
             deployment(&|it| it["spec"]["replicas"] = (-1).into()),
             invalid("spec.replicas", "must be greater than or equal to 0")),
-        ("absent object", "PUT", format!("{CONFIG_MAPS}/gone"), JSON, config_map("gone", "x"),
+        ("missing object", "PUT", format!("{CONFIG_MAPS}/gone"), JSON, config_map("gone", "x"),
             expected_error(404, "NotFound", "configmaps \"gone\" not found")),
-        ("lease without its version", "PUT",
+        ("Lease update without resourceVersion", "PUT",
             "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases/node-1".into(), JSON,
             json!({"metadata": {"name": "node-1"}, "spec": {"holderIdentity": "thief"}}).to_string(),
             invalid("metadata.resourceVersion", "must be specified for an update")),
-        ("method that is none", "PUT", CONFIG_MAPS.into(), JSON, config_map("x", "x"),
+        ("unsupported method", "PUT", CONFIG_MAPS.into(), JSON, config_map("x", "x"),
             expected_error(405, "MethodNotAllowed", "")),
         ("unknown resource", "POST", "/api/v1/namespaces/default/widgets".into(), JSON, "{}".into(),
             expected_error(404, "NotFound", "could not find the requested resource")),
-        ("dry run of something else", "POST", format!("{CONFIG_MAPS}?dryRun=Some"), JSON, config_map("x", "x"),
+        ("invalid dryRun value", "POST", format!("{CONFIG_MAPS}?dryRun=Some"), JSON, config_map("x", "x"),
             expected_error(422, "Invalid", "dryRun")),
     ];
     for (name, method, path, media_type, body, expected) in cases {
@@ -497,7 +505,11 @@ fn raw_cases(table: &mut Table, rest: &Rest, stale: &str) -> Result<()> {
     // A ConfigMap may also grow beyond its own limit by a patch that is within it.
     let half = json!({"data": {"other": "y".repeat(HALF_BYTES)}}).to_string();
     let response = rest.send("PATCH", &there, MERGE, half.as_bytes())?;
-    ensure!(response.code == 200, "half is taken: {}", response.text);
+    ensure!(
+        response.code == 200,
+        "the first patch should be accepted: {}",
+        response.text
+    );
     let other = json!({"data": {"third": "z".repeat(HALF_BYTES)}}).to_string();
     table.case("HTTPS", "object that a patch makes too large", || {
         let response = rest.send("PATCH", &there, MERGE, other.as_bytes())?;
@@ -519,7 +531,7 @@ fn credential_cases(table: &mut Table, cluster: &Cluster, rest: &Rest) -> Result
     let body = json!({"metadata": {"name": "stolen"}}).to_string();
     let cases = [
         (
-            "certificate of another authority",
+            "certificate from an untrusted CA",
             TestCa::untrusted()?.issue("stranger", false, scratch)?,
             expected_error(401, "Unauthorized", "Unauthorized"),
         ),
@@ -529,7 +541,7 @@ fn credential_cases(table: &mut Table, cluster: &Cluster, rest: &Rest) -> Result
             expected_error(401, "Unauthorized", "Unauthorized"),
         ),
         (
-            "certificate without rights",
+            "certificate without permissions",
             own.issue("eve", false, scratch)?,
             expected_error(
                 403,
@@ -562,14 +574,14 @@ fn credential_cases(table: &mut Table, cluster: &Cluster, rest: &Rest) -> Result
         let kubectl = cluster.kubectl(version)?;
         let arguments = [
             "--certificate-authority",
-            other.to_str().context("a path that is text")?,
+            other.to_str().context("path is not valid UTF-8")?,
             "create",
             "configmap",
             "stolen",
         ];
         table.case(
             &format!("kubectl {version}"),
-            "server of another authority",
+            "server signed by an untrusted CA",
             || {
                 let text = kubectl.fails(&arguments)?;
                 ensure!(text.contains("x509: "), "{text}");
@@ -590,7 +602,7 @@ fn expired_version_cases(
     let stale: Value = serde_json::from_str(stale)?;
     let old = stale["metadata"]["resourceVersion"]
         .as_str()
-        .context("a version")?;
+        .context("object has no resourceVersion")?;
     let exact = format!("{CONFIG_MAPS}?resourceVersion={old}&resourceVersionMatch=Exact");
     eventually("the version expires", TIMEOUT, || {
         // Compaction follows writes.
@@ -601,7 +613,7 @@ fn expired_version_cases(
             b"{\"metadata\": {\"labels\": {\"tick\": null}}}",
         )?;
         let response = rest.send("GET", &exact, "", b"")?;
-        ensure!(response.code == 410, "still {}", response.code);
+        ensure!(response.code == 410, "status is still {}", response.code);
         Ok(())
     })?;
     let expected = expected_error(410, "Expired", "too old resource version: ");
@@ -610,7 +622,8 @@ fn expired_version_cases(
     })?;
     let watch = format!("{CONFIG_MAPS}?watch=true&resourceVersion={old}&timeoutSeconds=5");
     let event = |text: &str| -> Result<String> {
-        let event: Value = serde_json::from_str(text.lines().next().context("no event")?)?;
+        let event: Value =
+            serde_json::from_str(text.lines().next().context("watch returned no event")?)?;
         let status = &event["object"];
         ensure!(
             event["type"] == "ERROR"
@@ -690,23 +703,27 @@ fn missing_dependency_cases(kubectl: &Kubectl) -> Result<()> {
         ),
     ];
     for (name, statuses, reason, message) in waits {
-        eventually(&format!("{name} says why it waits"), TIMEOUT, || {
-            let line = kubectl.ok(&["get", "pod", name, "--no-headers"])?;
-            let status = line.split_whitespace().nth(2).unwrap_or_default();
-            ensure!(statuses.contains(&status), "{line}");
-            let selector = format!("involvedObject.name={name},type=Warning,reason={reason}");
-            let events = kubectl.json(&["get", "events", "--field-selector", &selector])?;
-            let has_event = events["items"].as_array().is_some_and(|events| {
-                events.iter().any(|event| {
-                    event["message"]
-                        .as_str()
-                        .is_some_and(|text| text.to_lowercase().contains(&message.to_lowercase()))
-                })
-            });
-            ensure!(has_event, "{events}");
-            println!("pod {name:<14} {status}: {message}");
-            Ok(())
-        })?;
+        eventually(
+            &format!("{name} reports why it is waiting"),
+            TIMEOUT,
+            || {
+                let line = kubectl.ok(&["get", "pod", name, "--no-headers"])?;
+                let status = line.split_whitespace().nth(2).unwrap_or_default();
+                ensure!(statuses.contains(&status), "{line}");
+                let selector = format!("involvedObject.name={name},type=Warning,reason={reason}");
+                let events = kubectl.json(&["get", "events", "--field-selector", &selector])?;
+                let has_event = events["items"].as_array().is_some_and(|events| {
+                    events.iter().any(|event| {
+                        event["message"].as_str().is_some_and(|text| {
+                            text.to_lowercase().contains(&message.to_lowercase())
+                        })
+                    })
+                });
+                ensure!(has_event, "{events}");
+                println!("pod {name:<14} {status}: {message}");
+                Ok(())
+            },
+        )?;
     }
     kubectl.ok(&["create", "configmap", "missing", "--from-literal=a=b"])?;
     kubectl.ok(&[

@@ -36,7 +36,12 @@ impl Helm {
             command.env(name, self.scratch.join(folder));
         }
         let output = command.output();
-        output.with_context(|| format!("{} (scripts/peers.sh fetches it)", program.display()))
+        output.with_context(|| {
+            format!(
+                "failed to run {} (run scripts/peers.sh to download it)",
+                program.display()
+            )
+        })
     }
 
     fn ok(&self, arguments: &[&str]) -> Result<String> {
@@ -44,7 +49,7 @@ impl Helm {
         let stderr = String::from_utf8_lossy(&output.stderr);
         let stdout = String::from_utf8_lossy(&output.stdout);
         if !output.status.success() {
-            bail!("helm {}: {stderr}{stdout}", arguments.join(" "));
+            bail!("helm {} failed: {stderr}{stdout}", arguments.join(" "));
         }
         Ok(stdout.into_owned())
     }
@@ -53,7 +58,7 @@ impl Helm {
         let output = self.run(arguments)?;
         ensure!(
             !output.status.success(),
-            "helm {} was to fail",
+            "helm {} succeeded unexpectedly",
             arguments.join(" ")
         );
         Ok(String::from_utf8_lossy(&output.stderr).into_owned())
@@ -73,7 +78,7 @@ fn helm_chart_lifecycle() -> Result<()> {
             registry.host()
         ),
     )?;
-    let mirrors = mirrors.to_str().context("a path that is text")?;
+    let mirrors = mirrors.to_str().context("path is not valid UTF-8")?;
     let up = ["--servers", "1", "--nodes", "2", "--no-sample"];
     let cluster = Cluster::up(&[&up[..], &["--registries", mirrors]].concat())?;
     let kubectl = cluster.kubectl(KUBECTL)?;
@@ -116,7 +121,7 @@ fn helm_chart_lifecycle() -> Result<()> {
         // One that cannot run says so, and the way back is open.
         let broken = ["--set=image.tag=v3", "--timeout=8s"];
         let failed = helm.fails(&[&upgrade[..4], &broken, &["--wait"]].concat())?;
-        ensure!(!failed.is_empty(), "a reason");
+        ensure!(!failed.is_empty(), "the failed upgrade printed no reason");
         helm.ok(&[&["rollback", "shop", "1"][..], &WAIT].concat())?;
         check_greeting(gateway, "welcome from shop")?;
         ensure!(
@@ -126,7 +131,7 @@ fn helm_chart_lifecycle() -> Result<()> {
         );
         ensure!(
             self::password(&kubectl)? == password,
-            "the Secret is the first one"
+            "the generated Secret changed"
         );
 
         helm.ok(&[&["uninstall", "shop"][..], &WAIT].concat())?;
@@ -167,7 +172,7 @@ fn check_offer(kubectl: &Kubectl, greeting: &str) -> Result<()> {
 fn gateway(kubectl: &Kubectl) -> Result<IpAddr> {
     let service = kubectl.json(&["-n", "istio-system", "get", "svc", "istio-ingressgateway"])?;
     let address = service["status"]["loadBalancer"]["ingress"][0]["ip"].as_str();
-    Ok(address.context("the gateway's address")?.parse()?)
+    Ok(address.context("the gateway has no address")?.parse()?)
 }
 
 fn check_all_resources(kubectl: &Kubectl) -> Result<()> {
@@ -256,7 +261,7 @@ fn check_only_pvcs_remain(kubectl: &Kubectl) -> Result<()> {
     let of_chart = "app.kubernetes.io/managed-by=Helm";
     let kinds = "statefulset,deployment,daemonset,cronjob,service,configmap,secret,ingress,hpa,pdb,\
                  networkpolicy,serviceaccount,role,rolebinding,offers";
-    eventually("all of the chart is gone", TIMEOUT, || {
+    eventually("all of the chart's objects are deleted", TIMEOUT, || {
         let left = kubectl.ok(&["get", kinds, "-l", of_chart, "-o", "name"])?;
         ensure!(left.is_empty(), "{left}");
         let pods = kubectl.ok(&[
@@ -271,6 +276,9 @@ fn check_only_pvcs_remain(kubectl: &Kubectl) -> Result<()> {
         Ok(())
     })?;
     let claims = kubectl.ok(&["get", "pvc", "-o", "name"])?;
-    ensure!(claims.lines().count() == 3, "claims stay: {claims}");
+    ensure!(
+        claims.lines().count() == 3,
+        "expected the 3 PVCs to remain: {claims}"
+    );
     Ok(())
 }

@@ -45,7 +45,7 @@ fn full_disk_rejects_writes_and_recovers() -> Result<()> {
             MsFlags::empty(),
             Some(DISK),
         )
-        .with_context(|| format!("mounting {}", path.display()))?;
+        .with_context(|| format!("failed to mount {}", path.display()))?;
         disks.0.push(path);
     }
     let cluster = Cluster::up_in(scratch, &["--servers", "3", "--nodes", "0"])?;
@@ -56,7 +56,7 @@ fn full_disk_rejects_writes_and_recovers() -> Result<()> {
     for filler in &fillers {
         fill(filler)?;
     }
-    let (text, _) = eventually("writes are refused", TIMEOUT, || {
+    let (text, _) = eventually("writes are rejected", TIMEOUT, || {
         let output = kubectl.run(&["create", "configmap", "during", "--request-timeout=5s"])?;
         let text = String::from_utf8_lossy(&output.stderr).into_owned();
         // A write that was let through before the servers looked at their disks is taken back.
@@ -66,14 +66,14 @@ fn full_disk_rejects_writes_and_recovers() -> Result<()> {
         ensure!(text.to_lowercase().contains("disk"), "{text}");
         Ok(text)
     })?;
-    println!("refused with: {text}");
+    println!("rejected with: {text}");
     let read = kubectl.ok(&["get", "configmap", "before", "-o", "jsonpath={.data.a}"])?;
-    ensure!(read == "b", "reads go on: {read:?}");
+    ensure!(read == "b", "reads must keep working: {read:?}");
 
     // Without the leader nobody can store a vote; what is wrong can still be asked.
     let leader = cluster.leader()?;
     kill(Pid::from_raw(cluster.pid_of(&leader)?), Signal::SIGKILL)?;
-    eventually("no server leads", TIMEOUT, || {
+    eventually("the cluster has no leader", TIMEOUT, || {
         let status = cluster.status()?;
         ensure!(status["led"] == false, "{status}");
         let servers = status["servers"].as_array().context("servers")?;
@@ -88,14 +88,14 @@ fn full_disk_rejects_writes_and_recovers() -> Result<()> {
     for filler in &fillers {
         std::fs::remove_file(filler)?;
     }
-    let (_, took) = eventually("writes are taken again", TIMEOUT, || {
+    let (_, took) = eventually("writes are accepted again", TIMEOUT, || {
         kubectl.ok(&["create", "configmap", "after", "--request-timeout=5s"])
     })?;
-    println!("taken again {took:?} after space returned");
+    println!("writes resumed {took:?} after space was freed");
     let names = kubectl.ok(&["get", "configmaps", "-o", "name"])?;
     ensure!(
         names.contains("configmap/before") && names.contains("configmap/after"),
-        "nothing is lost: {names}"
+        "a ConfigMap was lost: {names}"
     );
     cluster.down()
 }

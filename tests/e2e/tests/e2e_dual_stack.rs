@@ -24,7 +24,7 @@ fn running_cluster_converts_to_dual_stack() -> Result<()> {
     let host = registry.host();
     let mirrors = format!("mirrors: {{\"{host}\": {{endpoint: [\"http://{host}\"]}}}}");
     let mirrors = registry.scratch_file("open.yaml", &mirrors)?;
-    let mirrors = mirrors.to_str().context("a path that is text")?;
+    let mirrors = mirrors.to_str().context("path is not valid UTF-8")?;
     let size = ["--servers", "1", "--nodes", "2", "--no-sample"];
     let mut cluster = Cluster::up(&[&size[..], &["--registries", mirrors]].concat())?;
     let kubectl = cluster.kubectl(KUBECTL)?;
@@ -32,8 +32,8 @@ fn running_cluster_converts_to_dual_stack() -> Result<()> {
 
     let server = Pid::from_raw(cluster.pid_of("server-1")?);
     kill(server, Signal::SIGTERM)?;
-    eventually("the server ends", TIMEOUT, || {
-        ensure!(kill(server, None).is_err(), "it still runs");
+    eventually("the server exits", TIMEOUT, || {
+        ensure!(kill(server, None).is_err(), "the server is still running");
         Ok(())
     })?;
     cluster = cluster.with_environment(&DUAL_STACK_CIDRS);
@@ -102,7 +102,7 @@ fn stable_fields(kubectl: &Kubectl) -> Result<Value> {
 }
 
 fn before(kubectl: &Kubectl, image: &str) -> Result<Value> {
-    eventually("the default service account", TIMEOUT, || {
+    eventually("the default ServiceAccount exists", TIMEOUT, || {
         kubectl.ok(&["get", "serviceaccount", "default"])
     })?;
     let early = [
@@ -124,14 +124,17 @@ fn before(kubectl: &Kubectl, image: &str) -> Result<Value> {
 /// The servers have dealt ranges out, and the nodes have taken them up.
 fn wait_for_pod_cidrs(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
     for node in NODES {
-        eventually("a node has both ranges", TIMEOUT, || {
+        eventually("the node has both pod CIDRs", TIMEOUT, || {
             let found = kubectl.json(&["get", "node", node])?;
             let cidrs = texts(&found["spec"]["podCIDRs"]);
             let both = cidrs.len() == 2 && cidrs[1].starts_with("fd42:");
             ensure!(both, "{node}: {cidrs:?}");
             let log = cluster.data().join(format!("logs/{node}.log"));
             let log = std::fs::read_to_string(log)?;
-            ensure!(log.contains("new pods have IPv6"), "{node} does not know");
+            ensure!(
+                log.contains("IPv6 is enabled for new pods"),
+                "{node} has not applied its IPv6 CIDR"
+            );
             Ok(())
         })?;
     }
@@ -140,7 +143,10 @@ fn wait_for_pod_cidrs(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
 
 fn check_existing_objects(kubectl: &Kubectl, before: &Value) -> Result<()> {
     let now = stable_fields(kubectl)?;
-    ensure!(now == *before, "{now} was {before}");
+    ensure!(
+        now == *before,
+        "the existing pod changed to {now} from {before}"
+    );
     let service = kubectl.json(&["get", "service", "early"])?;
     let families = texts(&service["spec"]["ipFamilies"]);
     ensure!(families == ["IPv4"], "{families:?}");
@@ -189,10 +195,10 @@ fn expect_reachability(
     port: u16,
     wanted: bool,
 ) -> Result<()> {
-    let what = format!("{from} to {address} port {port}: {wanted}");
+    let what = format!("reachability from {from} to {address} port {port} is {wanted}");
     eventually(&what, TIMEOUT, || {
         let found = is_reachable(kubectl, from, address, port)?;
-        ensure!(found == wanted, "answered: {found}");
+        ensure!(found == wanted, "reachable: {found}");
         Ok(())
     })?;
     Ok(())
@@ -204,10 +210,12 @@ fn services(kubectl: &Kubectl) -> Result<()> {
     let addresses = texts(&service["spec"]["clusterIPs"]);
     let both = addresses.len() == 2 && addresses[1].starts_with("fd43:");
     ensure!(both, "{addresses:?}");
-    eventually("slices of both families", TIMEOUT, || {
+    eventually("EndpointSlices exist for both IP families", TIMEOUT, || {
         let of_web = ["-l", "kubernetes.io/service-name=web"];
         let slices = kubectl.json(&[&["get", "endpointslices"][..], &of_web].concat())?;
-        let slices = slices["items"].as_array().context("a list")?;
+        let slices = slices["items"]
+            .as_array()
+            .context("response has no items")?;
         let mut kinds: Vec<&str> = slices
             .iter()
             .filter(|slice| slice["endpoints"][0]["conditions"]["ready"] == true)
@@ -231,7 +239,7 @@ fn services(kubectl: &Kubectl) -> Result<()> {
     let range = texts(&node["spec"]["podCIDRs"])[1].to_owned();
     let own = range.replace("::/64", "::1");
     let port = service["spec"]["ports"][0]["nodePort"].as_u64();
-    let port = u16::try_from(port.context("a node port")?)?;
+    let port = u16::try_from(port.context("Service has no node port")?)?;
     expect_reachability(kubectl, "client", &own, port, true)?;
     expect_reachability(kubectl, "client", &own, 8089, true)?;
 

@@ -81,7 +81,7 @@ impl<'a> Fixture<'a> {
         let read = |name| std::fs::read_to_string(cluster.data().join("server-1/tls").join(name));
         let (certificate, key) = (read("admin.pem")?, read("admin-key.pem")?);
         let kubectl = cluster.kubectl("1.37")?;
-        let (token, _) = eventually("a token for the proxy", TIMEOUT, || {
+        let (token, _) = eventually("a token is issued for the proxy", TIMEOUT, || {
             kubectl.ok(&["create", "token", "default"])
         })?;
         std::fs::write(cluster.scratch().join("token"), token)?;
@@ -208,7 +208,7 @@ impl<'a> Fixture<'a> {
 
     fn nft(&self, server: &str, rules: &str) -> Result<()> {
         let mut nft = self.spawn("nft", Command::new("nft").arg(rules), Some(server))?;
-        ensure!(nft.0.wait()?.success(), "nft {rules}");
+        ensure!(nft.0.wait()?.success(), "nft {rules} failed");
         Ok(())
     }
 
@@ -261,7 +261,8 @@ impl<'a> Fixture<'a> {
     /// Isolates the server that the first node uses, while four clients write and a pod is created every few seconds.
     fn isolate_under_load(&self, server: &str, duration: Duration) -> Result<()> {
         let other = SERVERS.iter().find(|it| **it != server);
-        let healthy = self.client(&self.api_address(other.context("another server")?)?)?;
+        let healthy =
+            self.client(&self.api_address(other.context("there is no other server")?)?)?;
         self.restart_node(&self.api_address(server)?)?;
         self.until_pod_reported(&healthy, &format!("before-{server}"), TIMEOUT)?;
         let writers = (0..4).map(|writer| {
@@ -297,7 +298,7 @@ impl<'a> Fixture<'a> {
                         ["not-ready", "unreachable"].map(|it| format!("node.kubernetes.io/{it}"));
                     ensure!(!is_tainted.iter().any(|it| event.contains(it)), "{event}");
                 }
-                anyhow::bail!("the watch of nodes ended")
+                anyhow::bail!("the node watch closed")
             };
             let watched = async { tokio::time::timeout(Duration::from_secs(2), stay_ready).await };
             self.runtime.block_on(watched).unwrap_or(Ok(()))?;
@@ -334,7 +335,9 @@ impl<'a> Fixture<'a> {
         // The server ends its watches once it has given up on the quorum.
         let ended = async { while let Some(Ok(_)) = watch.next().await {} };
         let ended = async { tokio::time::timeout(TIMEOUT, ended).await };
-        self.runtime.block_on(ended).context("the watch ends")?;
+        self.runtime
+            .block_on(ended)
+            .context("timed out waiting for the watch to close")?;
         let _new = self.proxy("new", &address)?;
         self.until_proxy_uses("new", &server, TIMEOUT)?;
         let stale_read = server[0].get_at(NODE, "", NODE_NAME, "0");
@@ -419,7 +422,7 @@ impl<'a> Fixture<'a> {
         };
         all_work(&running.2)?;
         drop(running);
-        eventually("the proxy's stream ends", TIMEOUT, || {
+        eventually("the proxy's stream closes", TIMEOUT, || {
             let status = self.runtime.block_on(survivor.mesh_status(true))?;
             ensure!(
                 !status

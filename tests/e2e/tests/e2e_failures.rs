@@ -46,7 +46,9 @@ fn nothing_is_lost_when_leaders_agents_and_nodes_are_killed() -> Result<()> {
 fn administrators(cluster: &Cluster) -> Result<()> {
     for server in ["server-1", "server-2", "server-3"] {
         let machine = cluster.machine(server)?;
-        let data = machine["data"].as_str().context("a data directory")?;
+        let data = machine["data"]
+            .as_str()
+            .context("machine has no data directory")?;
         let kubeconfig = std::path::Path::new(data).join("kubeconfig");
         let kubectl = Kubectl::new(KUBECTL, &kubeconfig, cluster.scratch())?;
         eventually(server, TIMEOUT, || kubectl.ok(&["auth", "can-i", "*", "*"]))?;
@@ -62,10 +64,10 @@ fn new_tokens(cluster: &Cluster) -> Result<()> {
     let late = ["server-1", "server-2"]
         .into_iter()
         .find(|it| *it != leader);
-    let late = late.context("a follower")?;
+    let late = late.context("there is no follower")?;
     let at = |server: &str, client: &Rest| -> Result<Rest> {
         let address = cluster.machine(server)?["address"].clone();
-        let address = address.as_str().context("an address")?;
+        let address = address.as_str().context("machine has no address")?;
         Ok(Rest {
             server: format!("https://{address}:6443"),
             ..client.clone()
@@ -88,7 +90,12 @@ fn new_tokens(cluster: &Cluster) -> Result<()> {
         .and_then(|_| make(&format!("{accounts}/new-{number}/token"), "{\"spec\": {}}"));
         kill(pid, Signal::SIGCONT)?;
         let token = created?["status"]["token"].clone();
-        let token = Credential::Token(token.as_str().context("a token")?.to_owned());
+        let token = Credential::Token(
+            token
+                .as_str()
+                .context("TokenRequest response has no token")?
+                .to_owned(),
+        );
         let response = at(late, &admin.with(token))?.send("GET", accounts, "", b"")?;
         // It is known, and has no rights.
         ensure!(response.code == 403, "{} {}", response.code, response.text);
@@ -102,7 +109,12 @@ fn api_endpoints_exclude(cluster: &Cluster, kubectl: &Kubectl, dead: Option<&str
     for server in ["server-1", "server-2", "server-3"] {
         if Some(server) != dead {
             let address = cluster.machine(server)?["address"].clone();
-            expected.push(address.as_str().context("an address")?.to_owned());
+            expected.push(
+                address
+                    .as_str()
+                    .context("machine has no address")?
+                    .to_owned(),
+            );
         }
     }
     eventually(
@@ -120,10 +132,10 @@ fn api_endpoints_exclude(cluster: &Cluster, kubectl: &Kubectl, dead: Option<&str
 
 /// The others say once that a server is gone, and then keep quiet about it, however much is written.
 fn dead_server(cluster: &mut Cluster, kubectl: &Kubectl) -> Result<()> {
-    let leader = eventually("a leader is known", TIMEOUT, || cluster.leader())?.0;
+    let leader = eventually("a leader is elected", TIMEOUT, || cluster.leader())?.0;
     let servers = ["server-1", "server-2", "server-3"];
     let dead = servers.into_iter().find(|server| *server != leader);
-    let dead = dead.context("a follower")?;
+    let dead = dead.context("there is no follower")?;
     let path = cluster.data().join(format!("logs/{leader}.log"));
     let before = std::fs::read_to_string(&path)?.len();
     kill(Pid::from_raw(cluster.pid_of(dead)?), Signal::SIGKILL)?;
@@ -134,8 +146,8 @@ fn dead_server(cluster: &mut Cluster, kubectl: &Kubectl) -> Result<()> {
             .filter(|line| line.contains("unreachable") && line.contains(dead));
         Ok(lines.count())
     };
-    eventually("the leader says that it is gone", TIMEOUT, || {
-        ensure!(logged()? == 1, "{} times", logged()?);
+    eventually("the leader logs the unreachable server", TIMEOUT, || {
+        ensure!(logged()? == 1, "logged {} times", logged()?);
         Ok(())
     })?;
     let quiet = std::fs::metadata(&path)?.len();
@@ -145,20 +157,27 @@ fn dead_server(cluster: &mut Cluster, kubectl: &Kubectl) -> Result<()> {
     }
     let printed = std::fs::metadata(&path)?.len() - quiet;
     println!(
-        "a dead server: {printed} bytes of log in {:?}",
+        "with a dead server: {printed} bytes of log in {:?}",
         began.elapsed()
     );
-    ensure!(logged()? == 1, "the leader says it {} times", logged()?);
-    ensure!(printed <= DEAD_LOG_BYTES, "{printed} bytes of log");
+    ensure!(
+        logged()? == 1,
+        "the leader logged the unreachable server {} times",
+        logged()?
+    );
+    ensure!(
+        printed <= DEAD_LOG_BYTES,
+        "the leader wrote {printed} bytes of log"
+    );
     cluster.start(&["--servers", "3", "--nodes", "2"])
 }
 
 /// A server that is taken out says so and ends, instead of serving an old state.
 fn member_removal(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
-    let leader = eventually("a leader is known", TIMEOUT, || cluster.leader())?.0;
+    let leader = eventually("a leader is elected", TIMEOUT, || cluster.leader())?.0;
     let servers = ["server-1", "server-2", "server-3"];
     let removed = servers.into_iter().find(|server| *server != leader);
-    let removed = removed.context("a follower")?;
+    let removed = removed.context("there is no follower")?;
     let pid = Pid::from_raw(cluster.pid_of(removed)?);
     let output = std::process::Command::new(e2e::cluster::trireme()?)
         .args(["member", "remove", removed, "--kubeconfig"])
@@ -166,25 +185,25 @@ fn member_removal(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
         .output()?;
     let logged = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "{logged}");
-    eventually("the removed server ends", TIMEOUT, || {
-        ensure!(kill(pid, None).is_err(), "it still runs");
+    eventually("the removed server exits", TIMEOUT, || {
+        ensure!(kill(pid, None).is_err(), "the server is still running");
         Ok(())
     })?;
     let log = cluster.data().join(format!("logs/{removed}.log"));
     let log = std::fs::read_to_string(log)?;
-    ensure!(log.contains("was taken out of the cluster"), "{log}");
+    ensure!(log.contains("was removed from the cluster"), "{log}");
     Ok(())
 }
 
 /// The leader's process is stopped, as by a debugger or a machine that swaps. It still accepts connections, and kubectl
 /// comes through the balancer.
 fn leader_stop(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
-    let leader = eventually("a leader is known", TIMEOUT, || cluster.leader())?.0;
+    let leader = eventually("a leader is elected", TIMEOUT, || cluster.leader())?.0;
     let pid = Pid::from_raw(cluster.pid_of(&leader)?);
     kill(pid, Signal::SIGSTOP)?;
     let stopped = Instant::now();
     let written = eventually(
-        "a write while the leader is stopped",
+        "a write succeeds while the leader is paused",
         PAUSED_LEADER_TIMEOUT,
         || {
             let create = ["create", "configmap", "stopped", "--request-timeout=2s"];
@@ -217,12 +236,12 @@ fn leader_kills(cluster: &mut Cluster, kubectl: &Kubectl) -> Result<()> {
     });
     let mut outages = Vec::new();
     for round in 0..LEADER_KILLS {
-        let leader = eventually("a leader is known", TIMEOUT, || cluster.leader())?.0;
+        let leader = eventually("a leader is elected", TIMEOUT, || cluster.leader())?.0;
         let pid = cluster.pid_of(&leader)?;
         let killed = Instant::now();
         kill(Pid::from_raw(pid), Signal::SIGKILL)?;
         // A write of our own measures: sent at once, answered when the cluster is writable again.
-        eventually("a write after the kill", TIMEOUT, || {
+        eventually("a write succeeds after the kill", TIMEOUT, || {
             let name = format!("after-{round}");
             let output = kubectl.run(&[
                 "-n",
@@ -258,20 +277,20 @@ fn leader_kills(cluster: &mut Cluster, kubectl: &Kubectl) -> Result<()> {
     );
     ensure!(
         median <= MAX_MEDIAN_FAILOVER,
-        "median {median:?} of {outages:?}"
+        "median failover time {median:?} is too high: {outages:?}"
     );
 
     let listed = kubectl.json(&["-n", "stream", "get", "configmaps"])?;
     let present: BTreeMap<&str, &Value> = listed["items"]
         .as_array()
-        .context("a list")?
+        .context("response has no items")?
         .iter()
         .filter_map(|object| Some((object["metadata"]["name"].as_str()?, object)))
         .collect();
     for name in &acknowledged {
         ensure!(
             present.contains_key(&**name),
-            "{name} was acknowledged and is lost"
+            "acknowledged write {name} was lost"
         );
     }
     watch.finish(&acknowledged)
@@ -317,7 +336,7 @@ impl Watch {
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .spawn()
-            .context("the Python client (scripts/peers.sh fetches it)")?;
+            .context("failed to start the Python client (run scripts/peers.sh to download it)")?;
         let stdout = child.stdout.take().context("piped")?;
         let seen = Arc::new(Mutex::new(Vec::new()));
         let reader = std::thread::spawn({
@@ -335,12 +354,12 @@ impl Watch {
             seen,
             reader,
         };
-        eventually("the watch has begun", TIMEOUT, || {
+        eventually("the watch has started", TIMEOUT, || {
             let names = watch
                 .seen
                 .lock()
                 .map_err(|_| anyhow::anyhow!("the reader panicked"))?;
-            ensure!(!names.is_empty(), "not yet");
+            ensure!(!names.is_empty(), "no events received yet");
             Ok(())
         })?;
         Ok(watch)
@@ -349,11 +368,15 @@ impl Watch {
     fn finish(mut self, acknowledged: &[String]) -> Result<()> {
         let last = acknowledged.last().context("nothing was acknowledged")?;
         let seen = self.seen.clone();
-        let waited = eventually("the watch has seen the last write", TIMEOUT, || {
+        let waited = eventually("the watch receives the last write", TIMEOUT, || {
             let names = seen
                 .lock()
                 .map_err(|_| anyhow::anyhow!("the reader panicked"))?;
-            ensure!(names.contains(last), "{} names, not {last}", names.len());
+            ensure!(
+                names.contains(last),
+                "received {} names, but not {last}",
+                names.len()
+            );
             Ok(())
         });
         self.child.kill()?;
@@ -387,29 +410,29 @@ impl Watch {
 /// Kill -9 an agent: its containers serve on; restarted, it adopts them and no count moves.
 fn agent_kill(cluster: &mut Cluster, kubectl: &Kubectl) -> Result<()> {
     let before = pods_of(kubectl, "app=hello")?;
-    ensure!(before.len() == 2, "the sample runs twice: {before:?}");
+    ensure!(before.len() == 2, "expected two sample pods: {before:?}");
     let pid = cluster.pid_of("node-1")?;
     let address = cluster.machine("node-1")?["address"]
         .as_str()
-        .context("an address")?
+        .context("machine has no address")?
         .to_owned();
     kill(Pid::from_raw(pid), Signal::SIGKILL)?;
     for _ in 0..20 {
         ensure!(
             http_get(&address, 30080)?.contains("hello from"),
-            "the node port serves without the agent"
+            "the node port must keep serving without the agent"
         );
     }
     cluster.start(&["--servers", "3", "--nodes", "2"])?;
     let after = pods_of(kubectl, "app=hello")?;
     ensure!(
         before == after,
-        "names, uids, container ids and restart counts before and after: {before:?} {after:?}"
+        "pods changed across the agent restart: before {before:?}, after {after:?}"
     );
     // Exec works again, which needs the agent to know its containers.
     for pod in after.keys() {
         let logs = kubectl.ok(&["logs", pod, "--tail=1"])?;
-        ensure!(!logs.is_empty(), "logs of {pod}");
+        ensure!(!logs.is_empty(), "logs of {pod} are empty");
     }
     Ok(())
 }
@@ -419,24 +442,29 @@ fn node_loss(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
     let machine = cluster.machine("node-2")?;
     let namespace = machine["namespace"]
         .as_str()
-        .context("a namespace")?
+        .context("machine has no network namespace")?
         .to_owned();
     let pids = std::process::Command::new("ip")
         .args(["netns", "pids"])
-        .arg(namespace.rsplit('/').next().context("a name")?)
+        .arg(
+            namespace
+                .rsplit('/')
+                .next()
+                .context("namespace path has no name")?,
+        )
         .output()?;
-    let link = machine["link"].as_str().context("a link")?;
+    let link = machine["link"].as_str().context("machine has no link")?;
     trireme_network::topology::delete_link(link)?;
     for pid in String::from_utf8_lossy(&pids.stdout).lines() {
         // It may have ended since it was listed.
         let _ = kill(Pid::from_raw(pid.trim().parse()?), Signal::SIGKILL);
     }
     let lost = Instant::now();
-    let (_, took) = eventually("pods run elsewhere", RESCHEDULE_TIMEOUT, || {
+    let (_, took) = eventually("the pods are rescheduled", RESCHEDULE_TIMEOUT, || {
         let pods = kubectl.json(&["get", "pods", "-l", "app=hello"])?;
         let running = pods["items"]
             .as_array()
-            .context("a list")?
+            .context("response has no items")?
             .iter()
             .filter(|pod| {
                 pod["spec"]["nodeName"] == "node-1"
@@ -450,13 +478,13 @@ fn node_loss(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
     println!("node lost: its pods were replaced after {took:?}");
     ensure!(
         lost.elapsed() <= RESCHEDULE_TIMEOUT + Duration::from_secs(1),
-        "in time"
+        "rescheduling took too long"
     );
     let node = kubectl.json(&["get", "node", "node-2"])?;
     let taints = node["spec"]["taints"].to_string();
     ensure!(
         taints.contains("node.kubernetes.io/unreachable"),
-        "tainted: {taints}"
+        "the unreachable taint is missing: {taints}"
     );
     Ok(())
 }
@@ -476,16 +504,16 @@ fn pods_of(kubectl: &Kubectl, selector: &str) -> Result<BTreeMap<String, String>
     let pods = kubectl.json(&["get", "pods", "-l", selector])?;
     pods["items"]
         .as_array()
-        .context("a list")?
+        .context("response has no items")?
         .iter()
         .map(|pod| {
             let name = pod["metadata"]["name"]
                 .as_str()
-                .context("a name")?
+                .context("pod has no name")?
                 .to_owned();
             let containers: Vec<String> = pod["status"]["containerStatuses"]
                 .as_array()
-                .context("container statuses")?
+                .context("pod has no container statuses")?
                 .iter()
                 .map(|status| {
                     format!(
@@ -510,7 +538,7 @@ fn http_get(address: &str, port: u16) -> Result<String> {
 }
 
 #[test]
-#[ignore = "lets a minute pass; scripts/test.sh long runs it"]
+#[ignore = "partitions a node for a minute; scripts/test.sh long runs it"]
 fn partitioned_node_recovers_after_a_minute() -> Result<()> {
     const PARTITION_DURATION: Duration = Duration::from_secs(60);
     const ONE: &str = "apiVersion: apps/v1
@@ -535,10 +563,12 @@ spec:
     };
     let (first, _) = runs_but(&Value::Null)?;
     let uid = &first["metadata"]["uid"];
-    let node = first["spec"]["nodeName"].as_str().context("a node")?;
+    let node = first["spec"]["nodeName"]
+        .as_str()
+        .context("pod has no node")?;
     let machine = cluster.machine(node)?;
     let link = |state: &str| {
-        let link = machine["link"].as_str().context("a link")?;
+        let link = machine["link"].as_str().context("machine has no link")?;
         ensure!(
             std::process::Command::new("ip")
                 .args(["link", "set", link, state])
@@ -547,8 +577,14 @@ spec:
         );
         Ok(())
     };
-    let files = std::path::Path::new(machine["data"].as_str().context("a directory")?);
-    let files = files.join("pods").join(uid.as_str().context("a uid")?);
+    let files = std::path::Path::new(
+        machine["data"]
+            .as_str()
+            .context("machine has no data directory")?,
+    );
+    let files = files
+        .join("pods")
+        .join(uid.as_str().context("pod has no UID")?);
     ensure!(files.exists(), "{}", files.display());
     link("down")?;
     std::thread::sleep(PARTITION_DURATION);
@@ -566,9 +602,9 @@ spec:
     );
     link("up")?;
     let (_, took) = runs_but(uid)?;
-    println!("the node is back: its pod had a successor after {took:?}");
+    println!("node reconnected: its pod was replaced after {took:?}");
     eventually(
-        "the node is well and has nothing of the pod",
+        "the node is ready and has cleaned up the pod",
         TIMEOUT,
         || {
             let node = kubectl.json(&["get", "node", node])?;

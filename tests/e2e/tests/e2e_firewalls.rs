@@ -44,7 +44,7 @@ fn download_firewalls(directory: &Path) -> Result<Vec<PathBuf>> {
         ])
         .output()?;
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-    ensure!(output.status.success(), "apt-get: {stderr}");
+    ensure!(output.status.success(), "apt-get failed: {stderr}");
     let paths = std::fs::read_dir(directory)?.filter_map(|entry| Some(entry.ok()?.path()));
     Ok(paths
         .filter(|path| path.extension().is_some_and(|it| it == "deb"))
@@ -52,7 +52,7 @@ fn download_firewalls(directory: &Path) -> Result<Vec<PathBuf>> {
 }
 
 #[test]
-#[ignore = "installs ufw and firewalld in machines of its own; scripts/test.sh long runs it"]
+#[ignore = "installs ufw and firewalld in test machines; scripts/test.sh long runs it"]
 fn pod_networking_works_with_host_firewalls() -> Result<()> {
     let scratch = tempfile::tempdir_in("/var/tmp")?;
     let product = package(scratch.path())?;
@@ -132,28 +132,35 @@ spec: {{selector: {{app: {name}}}, ports: [{{port: 80, targetPort: 8080}}]}}
         for (to, _) in MACHINES {
             // By name and port of a service: DNS and the other machine's pods.
             let text = fetch(from, &format!("{to}.default.svc.cluster.local"), 80)?;
-            ensure!(text.trim().ends_with(to), "{from} asked {to}: {text:?}");
+            ensure!(
+                text.trim().ends_with(to),
+                "unexpected response to {from} from {to}: {text:?}"
+            );
         }
         // What is outside of the cluster.
         let text = fetch(from, &registry.address.to_string(), 5000)?;
         ensure!(
             text.contains("HTTP/1"),
-            "{from} asked the registry: {text:?}"
+            "unexpected response to {from} from the registry: {text:?}"
         );
         kubectl.ok(&["logs", from]).map(drop)
     };
     for (name, _) in MACHINES {
-        eventually(&format!("{name}'s pod has a network"), TIMEOUT, || {
-            reach(name)
-        })?;
+        eventually(
+            &format!("the pod on {name} has connectivity"),
+            TIMEOUT,
+            || reach(name),
+        )?;
     }
     // Rules are forgotten with a restart.
     rack.run(first, "ufw reload")?;
     rack.run(second, "firewall-cmd --complete-reload")?;
     for (name, _) in MACHINES {
-        eventually(&format!("{name}'s pod has it again"), TIMEOUT, || {
-            reach(name)
-        })?;
+        eventually(
+            &format!("the pod on {name} regains connectivity"),
+            TIMEOUT,
+            || reach(name),
+        )?;
     }
     Ok(())
 }

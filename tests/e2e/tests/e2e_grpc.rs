@@ -42,13 +42,16 @@ fn run(command: &mut Command) -> Result<String> {
     let output = command.output();
     let output = output.with_context(|| format!("{command:?}"))?;
     let text = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{command:?}: {text}");
+    ensure!(output.status.success(), "{command:?} failed: {text}");
     Ok(String::from_utf8(output.stdout)?)
 }
 
 fn check_output(command: &mut Command, config: &Path) -> Result<()> {
     let text = run(command.arg(config))?;
-    ensure!(text == EXPECTED_OUTPUT, "{command:?}: {text}");
+    ensure!(
+        text == EXPECTED_OUTPUT,
+        "unexpected output from {command:?}: {text}"
+    );
     Ok(())
 }
 

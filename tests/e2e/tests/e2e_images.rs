@@ -50,7 +50,7 @@ impl Fixture {
         let text = String::from_utf8_lossy(&text).into_owned();
         ensure!(
             output.status.success(),
-            "trireme image {}: {text}",
+            "trireme image {} failed: {text}",
             arguments.join(" ")
         );
         Ok(text)
@@ -58,10 +58,10 @@ impl Fixture {
 
     fn write(&self, path: &str, text: &str) -> Result<String> {
         let path = self.cluster.scratch().join(path);
-        std::fs::create_dir_all(path.parent().context("a folder")?)?;
+        std::fs::create_dir_all(path.parent().context("path has no parent directory")?)?;
         std::fs::write(&path, text)?;
         let folder = path.parent().and_then(Path::to_str);
-        Ok(folder.context("a path that is text")?.to_owned())
+        Ok(folder.context("path is not valid UTF-8")?.to_owned())
     }
 
     /// An `ubuntu` of busybox, where the nodes' and our `docker.io` is: built by the product itself.
@@ -81,7 +81,7 @@ impl Fixture {
     /// What a build may leave: mounts, links, control groups, rules.
     fn leftovers(&self) -> Result<Vec<String>> {
         let runs = self.cluster.data().join("images/runs");
-        let runs = runs.to_str().context("a path that is text")?;
+        let runs = runs.to_str().context("path is not valid UTF-8")?;
         let mounts = std::fs::read_to_string("/proc/self/mountinfo")?;
         let mut leftovers: Vec<String> = mounts
             .lines()
@@ -118,17 +118,20 @@ impl Fixture {
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()?;
-        let output = build.stdout.take().context("its output")?;
+        let output = build.stdout.take().context("stdout is not piped")?;
         let mut lines = BufReader::new(output).lines();
         if !lines
             .by_ref()
             .any(|line| line.is_ok_and(|line| line == "begun"))
         {
-            bail!("its program never began: {:?}", build.wait_with_output()?);
+            bail!(
+                "the RUN step never started: {:?}",
+                build.wait_with_output()?
+            );
         }
         kill(Pid::from_raw(i32::try_from(build.id())?), signal)?;
         let output = build.wait_with_output()?;
-        ensure!(!output.status.success(), "it ended well");
+        ensure!(!output.status.success(), "the interrupted build succeeded");
         Ok(String::from_utf8_lossy(&output.stderr).into_owned())
     }
 }
@@ -141,7 +144,7 @@ fn image_is_built_pushed_pulled_and_run() -> Result<()> {
         registry.host()
     );
     let registries = registry.scratch_file("registries.yaml", &yaml)?;
-    let registries = registries.to_str().context("a path that is text")?;
+    let registries = registries.to_str().context("path is not valid UTF-8")?;
     let arguments = [
         "--servers",
         "1",
@@ -175,13 +178,13 @@ fn check_build_and_run(fixture: &Fixture, kubectl: &Kubectl) -> Result<()> {
     let shared = format!("{host}/mycompany/hello-world:1.0.1");
     let build = ["build", "-t", "hello:1", "-t", &shared, &folder];
     let first = fixture.image(&build)?;
-    ensure!(first.contains("fetching ubuntu:18.04"), "{first}");
+    ensure!(first.contains("pulling ubuntu:18.04"), "{first}");
     let begin = Instant::now();
     let second = fixture.image(&build)?;
     let took = begin.elapsed();
-    ensure!(second.matches("(as before)").count() == 4, "{second}");
+    ensure!(second.matches("(cached)").count() == 4, "{second}");
     ensure!(took < CACHED_BUILD_LIMIT, "the second build took {took:?}");
-    println!("{first}\n{second}\nthe second one took {took:?}");
+    println!("{first}\n{second}\nthe second build took {took:?}");
 
     let list = fixture.image(&["list", "--output", "json"])?;
     let list: serde_json::Value = serde_json::from_str(&list)?;
@@ -199,7 +202,7 @@ fn check_build_and_run(fixture: &Fixture, kubectl: &Kubectl) -> Result<()> {
     fixture.image(&["push", &shared])?;
     fixture.image(&["rm", &shared])?;
     fixture.image(&["pull", &shared])?;
-    eventually("the default service account", TIMEOUT, || {
+    eventually("the default ServiceAccount exists", TIMEOUT, || {
         kubectl.ok(&["get", "serviceaccount", "default"])
     })?;
     for (name, image, node) in [
@@ -218,7 +221,7 @@ spec:
         ))?;
     }
     for name in ["built", "pulled"] {
-        eventually(&format!("pod {name} says hello"), TIMEOUT, || {
+        eventually(&format!("pod {name} prints its greeting"), TIMEOUT, || {
             let printed = kubectl.ok(&["logs", name])?;
             ensure!(printed == "Hello from a container, {}\n", "{printed:?}");
             Ok(())
@@ -227,13 +230,13 @@ spec:
     // As long as a pod runs it, it is not taken away.
     let words = ["--restart=Never", "--command", "--", "sleep", "100000"];
     kubectl.ok(&[&["run", "stays", "--image=hello:1"][..], &words].concat())?;
-    eventually("pod stays runs", TIMEOUT, || {
+    eventually("the pod is running", TIMEOUT, || {
         let pod = kubectl.json(&["get", "pod", "stays"])?;
         ensure!(pod["status"]["phase"] == "Running", "{}", pod["status"]);
         Ok(())
     })?;
     let error = fixture.image(&["rm", "hello:1"]);
-    let error = format!("{:#}", error.err().context("it is used, and was removed")?);
+    let error = format!("{:#}", error.err().context("an image in use was removed")?);
     ensure!(error.contains("is used by pod default/stays"), "{error}");
     Ok(())
 }
@@ -242,9 +245,9 @@ fn check_failed_builds(fixture: &Fixture) -> Result<()> {
     let failing = "FROM ubuntu:18.04\nRUN echo no such luck; exit 7\n";
     let folder = fixture.write("failing/Dockerfile", failing)?;
     let error = fixture.image(&["build", "-t", "failing:1", &folder]);
-    let error = format!("{:#}", error.err().context("it was built")?);
+    let error = format!("{:#}", error.err().context("the failing build succeeded")?);
     for words in ["\nno such luck\n", "Dockerfile:2: RUN echo", "exit code 7"] {
-        ensure!(error.contains(words), "{words:?} is not in: {error}");
+        ensure!(error.contains(words), "expected {words:?} in: {error}");
     }
 
     // Ctrl-C in the middle, and a build that is killed.
@@ -261,7 +264,7 @@ fn check_failed_builds(fixture: &Fixture) -> Result<()> {
     fixture.interrupt(&folder, Signal::SIGKILL)?;
     ensure!(
         !fixture.leftovers()?.is_empty(),
-        "a killed build cannot clear away"
+        "expected a killed build to leave resources behind"
     );
     fixture.write(
         "slow/Dockerfile",
@@ -275,6 +278,6 @@ fn check_failed_builds(fixture: &Fixture) -> Result<()> {
         leftovers.join("; ")
     );
     let pruned = fixture.image(&["prune"])?;
-    ensure!(pruned.contains("free again"), "{pruned}");
+    ensure!(pruned.contains("freed "), "{pruned}");
     Ok(())
 }

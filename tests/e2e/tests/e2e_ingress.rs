@@ -94,10 +94,12 @@ fn ingresses_and_gateways_share_their_ports() -> Result<()> {
     let service = ["-n", "istio-system", "get", "service"];
     let service = new.json(&[&service[..], &["istio-ingressgateway"]].concat())?;
     let points = &service["status"]["loadBalancer"]["ingress"];
-    let address = points[0]["ip"].as_str().context("the gateway's address")?;
+    let address = points[0]["ip"]
+        .as_str()
+        .context("the gateway has no address")?;
     let gateway: IpAddr = address.parse()?;
     let expect_response = |host: &str, path: &str, status: u16, word: &str| -> Result<()> {
-        let what = format!("{host}{path} answers {status} {word}");
+        let what = format!("{host}{path} responds with {status} {word}");
         eventually(&what, TIMEOUT, || {
             let response = http::get(SocketAddr::new(gateway, 80), host, path, &[])?;
             let as_wanted = response.status == status && response.body.contains(word);
@@ -132,29 +134,37 @@ fn ingresses_and_gateways_share_their_ports() -> Result<()> {
     expect_response("else.example.com", "/", 200, "version rest")?;
     expect_response("blog.example.com", "/", 200, "version blog-service")?;
     let expect_certificate = |trusted: &Path| {
-        eventually("the shop shows its certificate", TIMEOUT, || {
-            let body = https_get(gateway, "/api", trusted)?;
-            ensure!(body.contains("version blog-api"), "{body}");
-            Ok(())
-        })
+        eventually(
+            "the shop presents the expected certificate",
+            TIMEOUT,
+            || {
+                let body = https_get(gateway, "/api", trusted)?;
+                ensure!(body.contains("version blog-api"), "{body}");
+                Ok(())
+            },
+        )
     };
     expect_certificate(&trusted)?;
     let renewed = install_certificate(&new, cluster.scratch(), "second.pem")?;
     expect_certificate(&renewed)?;
 
     for name in ["ingress-example", "shop"] {
-        eventually("the Ingress says where it is reached", TIMEOUT, || {
-            let ingress = new.json(&["get", "ingress", name])?;
-            let status_ingress = &ingress["status"]["loadBalancer"]["ingress"];
-            ensure!(status_ingress[0]["ip"] == address, "{status_ingress}");
-            Ok(())
-        })?;
+        eventually(
+            "the Ingress status has the gateway address",
+            TIMEOUT,
+            || {
+                let ingress = new.json(&["get", "ingress", name])?;
+                let status_ingress = &ingress["status"]["loadBalancer"]["ingress"];
+                ensure!(status_ingress[0]["ip"] == address, "{status_ingress}");
+                Ok(())
+            },
+        )?;
     }
     let table = old.ok(&["get", "ingress", "ingress-example"])?;
     let row: Vec<&str> = table
         .lines()
         .last()
-        .context("a row")?
+        .context("table has no row")?
         .split_whitespace()
         .collect();
     let wanted = [
@@ -188,7 +198,7 @@ fn wait_for_event(kubectl: &Kubectl, namespace: &str, name: &str, reason: &str) 
                 kubectl,
                 &format!("-n {namespace} get events -o name --field-selector {selector}"),
             )?;
-            ensure!(!found.trim().is_empty(), "no such event");
+            ensure!(!found.trim().is_empty(), "no matching event");
             Ok(())
         },
     )?;

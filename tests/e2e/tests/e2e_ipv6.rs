@@ -53,7 +53,7 @@ fn ipv6_only_cluster() -> Result<()> {
 }
 
 #[test]
-#[ignore = "a second cluster for the other order of families"]
+#[ignore = "starts a second cluster, dual-stack with IPv6 primary"]
 fn dual_stack_with_ipv6_primary() -> Result<()> {
     let cluster = up("1", "fd42::/56,10.42.0.0/16", "fd43::/112,10.43.0.0/16")?;
     check_dual_stack(&cluster, ["fd42:", "10.42."], ["fd43:", "10.43."], 2)?;
@@ -61,7 +61,7 @@ fn dual_stack_with_ipv6_primary() -> Result<()> {
 }
 
 #[test]
-#[ignore = "a third cluster, for sidecars where IPv4 comes first"]
+#[ignore = "starts a third cluster, for sidecars in dual-stack with IPv4 primary"]
 fn dual_stack_with_ipv4_primary() -> Result<()> {
     let cluster = up("1", "10.42.0.0/16,fd42::/56", "10.43.0.0/16,fd43::/112")?;
     // Its machines have IPv4 alone.
@@ -89,7 +89,7 @@ fn check_dual_stack(
 
 /// Again, where the leader changes under it.
 fn apply(kubectl: &Kubectl, object: &Value) -> Result<()> {
-    eventually("it is written", TIMEOUT, || {
+    eventually("the object is applied", TIMEOUT, || {
         kubectl.apply(&object.to_string())
     })?;
     Ok(())
@@ -146,7 +146,7 @@ fn authentication(mode: &str) -> Value {
 }
 
 fn workloads(kubectl: &Kubectl) -> Result<()> {
-    eventually("the default service account", TIMEOUT, || {
+    eventually("the default ServiceAccount exists", TIMEOUT, || {
         kubectl.ok(&["get", "serviceaccount", "default"])
     })?;
     let mut web = pod("web", NODES[0], false);
@@ -201,7 +201,7 @@ fn call(kubectl: &Kubectl, from: &str, target: &str, seconds: &str) -> Result<St
 
 fn expect_response(kubectl: &Kubectl, from: &str, target: &str, word: &str) -> Result<()> {
     eventually(
-        &format!("{from} hears {word:?} of {target}"),
+        &format!("{from} receives {word:?} from {target}"),
         TIMEOUT,
         || {
             let response = call(kubectl, from, target, "10")?;
@@ -213,8 +213,11 @@ fn expect_response(kubectl: &Kubectl, from: &str, target: &str, word: &str) -> R
 }
 
 fn expect_blocked(kubectl: &Kubectl, from: &str, target: &str) -> Result<()> {
-    eventually(&format!("{from} is kept from {target}"), TIMEOUT, || {
-        ensure!(call(kubectl, from, target, "1").is_err(), "it is answered");
+    eventually(&format!("{from} cannot reach {target}"), TIMEOUT, || {
+        ensure!(
+            call(kubectl, from, target, "1").is_err(),
+            "the call succeeded"
+        );
         Ok(())
     })?;
     Ok(())
@@ -222,7 +225,7 @@ fn expect_blocked(kubectl: &Kubectl, from: &str, target: &str) -> Result<()> {
 
 /// The same from this machine.
 fn expect_greeting(address: SocketAddr, host: &str, who: &str) -> Result<()> {
-    eventually(&format!("{who} greets at {address}"), TIMEOUT, || {
+    eventually(&format!("{who} responds at {address}"), TIMEOUT, || {
         let response = http::get(address, host, "/", &[])?;
         ensure!(
             response.body.contains(&format!("{GREETING} {who}")),
@@ -240,13 +243,15 @@ fn at(address: IpAddr, port: u16) -> String {
 fn machines(cluster: &Cluster) -> Result<()> {
     for name in ["server-1", "server-2", NODES[0], NODES[1]] {
         let machine = cluster.machine(name)?;
-        let namespace = machine["namespace"].as_str().context("a namespace")?;
+        let namespace = machine["namespace"]
+            .as_str()
+            .context("machine has no network namespace")?;
         let mut command = Command::new("/bin/busybox");
         command.args(["ip", "-o", "-4", "address"]);
         let output = trireme_network::run_in(namespace.as_ref(), || command.output())??;
         let printed = String::from_utf8(output.stdout)?;
         let only_loopback = printed.lines().count() == 1 && printed.contains("127.0.0.1/8");
-        ensure!(only_loopback, "{name}: {printed}");
+        ensure!(only_loopback, "{name} has IPv4 addresses: {printed}");
     }
     // A server that has joined, by its own kubeconfig and certificate.
     let kubeconfig = cluster.data().join("server-2/kubeconfig");
@@ -256,7 +261,7 @@ fn machines(cluster: &Cluster) -> Result<()> {
         &direct,
         &json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "written"}}),
     )?;
-    eventually("both servers are behind the API's Service", TIMEOUT, || {
+    eventually("the kubernetes Service lists both servers", TIMEOUT, || {
         let slice = ["endpointslice", "kubernetes"];
         let servers = addresses_at(&direct, &slice, ".endpoints[*].addresses[*]")?;
         ensure!(
@@ -273,7 +278,10 @@ fn addresses(kubectl: &Kubectl, pods: &[&str], services: &[&str]) -> Result<()> 
     let begin = |found: &[IpAddr], with: &[&str]| {
         let mut pairs = found.iter().zip(with);
         let fits = pairs.all(|(address, start)| address.to_string().starts_with(start));
-        ensure!(fits && found.len() == with.len(), "{found:?}, not {with:?}");
+        ensure!(
+            fits && found.len() == with.len(),
+            "addresses {found:?} do not match prefixes {with:?}"
+        );
         Ok(())
     };
     for name in ["web", "inner"] {
@@ -300,7 +308,7 @@ fn services(kubectl: &Kubectl) -> Result<()> {
     }
     expect_response(kubectl, "web", "web", GREETING)?;
     let port = kubectl.json(&["get", "service", "web"])?["spec"]["ports"][0]["nodePort"].as_u64();
-    let port = u16::try_from(port.context("a node port")?)?;
+    let port = u16::try_from(port.context("Service has no node port")?)?;
     for node in NODES {
         let own = ".status.addresses[?(@.type=='InternalIP')].address";
         for address in addresses_at(kubectl, &["node", node], own)? {
@@ -339,15 +347,18 @@ fn streams(kubectl: &Kubectl) -> Result<()> {
         let response = kubectl.ok(&["get", "--raw", &format!("/api/v1/{path}")])?;
         ensure!(response.contains(word), "{path}: {response}");
     }
-    eventually("the nodes' metrics", TIMEOUT, || {
+    eventually("node metrics are available", TIMEOUT, || {
         kubectl.ok(&["top", "node"])
     })?;
     let mut command = kubectl.command(&["port-forward", "--address=127.0.0.1", "web", ":8080"]);
     let mut forward = Running(command.stdout(Stdio::piped()).spawn()?);
-    let mut text = BufReader::new(forward.0.stdout.take().context("its output")?);
+    let mut text = BufReader::new(forward.0.stdout.take().context("stdout is not piped")?);
     let mut line = String::new();
     text.read_line(&mut line)?;
-    let address = line.split_whitespace().nth(2).context("where it listens")?;
+    let address = line
+        .split_whitespace()
+        .nth(2)
+        .context("port-forward printed no address")?;
     expect_greeting(address.parse()?, "web", "web")
 }
 
@@ -450,7 +461,7 @@ fn check_ipv4_is_rejected(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
             "--cluster-cidr 10.42.0.0/16 --service-cidr 10.43.0.0/16",
             "which cannot change",
         ),
-        ("--address 127.0.0.1", "first family is IPv6"),
+        ("--address 127.0.0.1", "primary IP family is IPv6"),
     ] {
         let mut server = Command::new(trireme()?);
         server
@@ -471,8 +482,8 @@ fn restart(cluster: &mut Cluster, kubectl: &Kubectl) -> Result<()> {
     let before = pod_ips(kubectl, "web")?;
     let node = Pid::from_raw(cluster.pid_of(NODES[0])?);
     kill(node, Signal::SIGKILL)?;
-    eventually("the node ends", TIMEOUT, || {
-        ensure!(kill(node, None).is_err(), "it still runs");
+    eventually("the node agent exits", TIMEOUT, || {
+        ensure!(kill(node, None).is_err(), "the agent is still running");
         Ok(())
     })?;
     cluster.start(&["--no-sample"])?;

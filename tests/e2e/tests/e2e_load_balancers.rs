@@ -30,10 +30,19 @@ spec: {ipAddressPools: [lan]}
 /// The manual's pool, with other addresses.
 fn pool(first: Ipv4Addr, last: Ipv4Addr) -> Result<String> {
     let page = include_str!("../../../docs/networking/load-balancers.md");
-    let example = page.split_once("```yaml\n").context("an example")?.1;
-    let example = example.split_once("```").context("its end")?.0;
+    let example = page
+        .split_once("```yaml\n")
+        .context("the manual has no YAML example")?
+        .1;
+    let example = example
+        .split_once("```")
+        .context("the YAML example is not terminated")?
+        .0;
     let (before, range) = example.split_once('[').context("addresses")?;
-    let after = range.split_once(']').context("their end")?.1;
+    let after = range
+        .split_once(']')
+        .context("the address list is not terminated")?
+        .1;
     Ok(format!("{before}[{first}-{last}]{after}{ADVERTISEMENT}"))
 }
 
@@ -84,20 +93,26 @@ fn event_message(kubectl: &Kubectl, name: &str, reason: &str) -> Result<String> 
     let selector = format!("involvedObject.name={name},reason={reason}");
     let check = || -> Result<String> {
         let events = kubectl.json(&["get", "events", "--field-selector", &selector])?;
-        let events = events["items"].as_array().context("a list")?;
+        let events = events["items"]
+            .as_array()
+            .context("response has no items")?;
         let last = events
             .iter()
             .max_by_key(|it| it["lastTimestamp"].to_string());
         let message = last.and_then(|it| it["message"].as_str());
-        Ok(message.context("no such event")?.to_owned())
+        Ok(message.context("no matching event")?.to_owned())
     };
-    Ok(eventually(&format!("{name} tells of {reason}"), TIMEOUT, check)?.0)
+    Ok(eventually(&format!("{name} has a {reason} event"), TIMEOUT, check)?.0)
 }
 
 /// Which machines answer for an address on the cluster's bridge, as this machine hears them.
 fn owners(address: Ipv4Addr) -> Result<BTreeSet<MacAddress>> {
     let link = segment::links_to([address])?;
-    let socket = ArpSocket::open(*link.get(&address).context("the bridge")?)?;
+    let socket = ArpSocket::open(
+        *link
+            .get(&address)
+            .context("no link routes to the address")?,
+    )?;
     let probe = Packet::probe(address, socket.hardware()?, None);
     socket.send(&probe)?;
     let (started, mut owners) = (Instant::now(), BTreeSet::new());
@@ -158,16 +173,16 @@ fn all(cluster: &Cluster) -> Result<()> {
     let first = nodes.into_iter().find(|node| announced.ends_with(*node));
     let first = first.with_context(|| announced.clone())?;
     let second = nodes.into_iter().find(|node| *node != first);
-    let second = second.context("another node")?;
+    let second = second.context("there is no second node")?;
     kubectl.apply(&pod("web", second, ", hostPort: 8099"))?;
     let port = SocketAddr::new(IpAddr::V4(web), 80);
-    eventually("the address serves", TIMEOUT, || {
+    eventually("the address serves traffic", TIMEOUT, || {
         let response = http::get(port, "web", "/", &[])?;
         ensure!(response.body.contains("version web"), "{response:?}");
         Ok(())
     })?;
     let other = TcpStream::connect_timeout(&SocketAddr::new(IpAddr::V4(web), 81), TIMEOUT);
-    let other = other.map(drop).expect_err("nothing is served there");
+    let other = other.map(drop).expect_err("port 81 should not be served");
     ensure!(
         other.kind() == std::io::ErrorKind::ConnectionRefused,
         "{other}"
@@ -196,7 +211,7 @@ spec: {type: NodePort, clusterIP: 10.44.0.7, selector: {app: web}, ports: [{port
     let machine = cluster.machine(node)?;
     // The node's port comes into force with the address, which would lead out of the cluster before.
     let port = SocketAddr::new(text(&machine, "address")?.parse()?, 30007);
-    eventually("the node serves it", TIMEOUT, || {
+    eventually("the node port serves traffic", TIMEOUT, || {
         http::get(port, "web", "/", &[])
     })?;
     let namespace = PathBuf::from(text(&machine, "namespace")?);
@@ -204,7 +219,7 @@ spec: {type: NodePort, clusterIP: 10.44.0.7, selector: {app: web}, ports: [{port
     let response = run_in(&namespace, || http::get(far, "web", "/", &[]))??;
     ensure!(response.body.contains("version web"), "{response:?}");
     let shown = |wanted: bool| {
-        eventually("IPAddresses follow the Services", TIMEOUT, || {
+        eventually("IPAddress objects match the Services", TIMEOUT, || {
             let all = kubectl.ok(&["get", "ipaddresses"])?;
             ensure!(all.contains("services/default/far") == wanted, "{all}");
             Ok(())
@@ -226,7 +241,7 @@ spec: {type: NodePort, clusterIP: 10.44.0.7, selector: {app: web}, ports: [{port
 fn check_loopback_host_port(cluster: &Cluster, node: &str) -> Result<()> {
     let namespace = PathBuf::from(text(&cluster.machine(node)?, "namespace")?);
     let own = SocketAddr::from((Ipv4Addr::LOCALHOST, 8099));
-    eventually("a host port at 127.0.0.1", TIMEOUT, || {
+    eventually("the host port is reachable at 127.0.0.1", TIMEOUT, || {
         let response = run_in(&namespace, || http::get(own, "web", "/", &[]))??;
         ensure!(response.body.contains("version web"), "{response:?}");
         Ok(())
@@ -240,19 +255,19 @@ fn failover(cluster: &Cluster, first: &str, port: SocketAddr, web: Ipv4Addr) -> 
     set_link(cluster, first, "down")?;
     let lost = Instant::now();
     while TcpStream::connect_timeout(&port, ATTEMPT_TIMEOUT).is_err() {
-        ensure!(lost.elapsed() < TIMEOUT, "nobody took {web} over");
+        ensure!(lost.elapsed() < TIMEOUT, "no node took over {web}");
     }
     let took = lost.elapsed();
-    println!("a lost machine's address is served again after {took:?}");
+    println!("address failover took {took:?}");
     ensure!(took < FAILOVER_DEADLINE, "{took:?}");
     // Now both answer for it, and soon the first one alone.
     set_link(cluster, first, "up")?;
-    eventually("the first one answers again, alone", TIMEOUT, || {
+    eventually("only the first node announces the address", TIMEOUT, || {
         let now = owners(web)?;
-        ensure!(now == before, "{now:?}, and before {before:?}");
+        ensure!(now == before, "owners are {now:?}, expected {before:?}");
         Ok(())
     })?;
-    eventually("the address serves", TIMEOUT, || {
+    eventually("the address serves traffic", TIMEOUT, || {
         Ok(TcpStream::connect_timeout(&port, ATTEMPT_TIMEOUT)?)
     })?;
     Ok(())
@@ -271,7 +286,7 @@ fn check_local_policy_and_address_conflict(
     let local = address(kubectl, "local")?;
     let announced = event_message(kubectl, "local", "nodeAssigned")?;
     ensure!(announced.ends_with(node), "{announced}");
-    eventually("the local address serves", TIMEOUT, || {
+    eventually("the Local-policy address serves traffic", TIMEOUT, || {
         let port = SocketAddr::new(IpAddr::V4(local), 80);
         let response = http::get(port, "local", "/", &[])?;
         ensure!(response.body.contains("version local"), "{response:?}");
@@ -290,7 +305,7 @@ fn check_local_policy_and_address_conflict(
             let requested_ip = format!(", loadBalancerIP: {}", of(205));
             kubectl.apply(&service("strange", &requested_ip))?;
             let message = event_message(kubectl, "strange", "AddressConflict")?;
-            ensure!(message.contains("in use by another machine"), "{message}");
+            ensure!(message.contains("in use by another host"), "{message}");
             let owners = owners(of(205))?;
             ensure!(owners.len() == 1, "{owners:?}");
             Ok(())

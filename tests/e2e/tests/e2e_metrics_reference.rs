@@ -84,7 +84,7 @@ fn metrics_reference_lists_what_a_cluster_exports() -> Result<()> {
     let scrape = |path: &str| kubectl.ok(&["get", "--raw", path]);
     kubectl.apply(INGRESS)?;
     kubectl.apply(OUTLIER_DETECTION)?;
-    let proxy = eventually("the gateway exports cluster statistics", TIMEOUT, || {
+    let (proxy, _) = eventually("the gateway exports cluster statistics", TIMEOUT, || {
         let pods = kubectl.json(&[
             "get",
             "pods",

@@ -26,7 +26,7 @@ fn network_policies_control_reachability() -> Result<()> {
     let host = registry.host();
     let mirrors = format!("mirrors: {{\"{host}\": {{endpoint: [\"http://{host}\"]}}}}");
     let mirrors = registry.scratch_file("open.yaml", &mirrors)?;
-    let mirrors = mirrors.to_str().context("a path that is text")?;
+    let mirrors = mirrors.to_str().context("path is not valid UTF-8")?;
     let cluster = Cluster::up(&["--servers", "1", "--nodes", "2", "--registries", mirrors])?;
     let kubectl = cluster.kubectl(KUBECTL)?;
     all(&kubectl, &image).with_context(|| cluster.logs())?;
@@ -36,7 +36,10 @@ fn network_policies_control_reachability() -> Result<()> {
 fn all(kubectl: &Kubectl, image: &str) -> Result<()> {
     let nodes = kubectl.json(&["get", "nodes"])?;
     let node = |number: usize| nodes["items"][number]["metadata"]["name"].as_str();
-    let (first, second) = (node(0).context("a node")?, node(1).context("two")?);
+    let (first, second) = (
+        node(0).context("cluster has no node")?,
+        node(1).context("cluster has no second node")?,
+    );
     let pod = |name: &str, namespace: &str, node: &str, command: &str| {
         format!(
             "---
@@ -56,7 +59,7 @@ spec:
     };
     let idle = "exec sleep 100000";
     let serve = "httpd -p 9090 -h /tmp; exec httpd -f -p 8080 -h /tmp";
-    eventually("the default service account", TIMEOUT, || {
+    eventually("the default ServiceAccount exists", TIMEOUT, || {
         kubectl.ok(&["get", "serviceaccount", "default"])
     })?;
     let friends = "apiVersion: v1
@@ -70,9 +73,11 @@ metadata: {name: friends, labels: {team: friends}}
         pod("guest", "friends", second, idle),
     ];
     kubectl.apply(friends)?;
-    eventually("the other service account", TIMEOUT, || {
-        kubectl.ok(&["get", "serviceaccount", "default", "-n", "friends"])
-    })?;
+    eventually(
+        "the ServiceAccount in the second namespace exists",
+        TIMEOUT,
+        || kubectl.ok(&["get", "serviceaccount", "default", "-n", "friends"]),
+    )?;
     kubectl.apply(&pods.concat())?;
     let ready = ["wait", "--for=condition=Ready", "pod", "--all", "-A"];
     kubectl.ok(&[&ready[..], &["--timeout=60s"]].concat())?;
@@ -96,7 +101,7 @@ spec: {spec}
         kubectl.apply(&text)
     };
     policy("nobody", "{podSelector: {}, policyTypes: [Ingress]}")?;
-    reach("with the default to deny", &[])?;
+    reach("with default deny", &[])?;
 
     // By labels at a port with a name; by namespace at all; from the other node, both.
     policy(
@@ -106,7 +111,7 @@ spec: {spec}
             {from: [{namespaceSelector: {matchLabels: {team: friends}}}]}]}",
     )?;
     let chosen = [("client", 8080), ("guest", 8080), ("guest", 9090)];
-    reach("by pod and by namespace", &chosen)?;
+    reach("with pod and namespace selectors", &chosen)?;
 
     let near = address_of("near")?;
     policy(
@@ -116,7 +121,7 @@ spec: {spec}
             {{from: [{{ipBlock: {{cidr: 0.0.0.0/0, except: [{near}/32]}}}}], ports: [{{port: 9000, endPort: 9100}}]}}]}}"
         ),
     )?;
-    reach("by address", &[("client", 9090), ("guest", 9090)])?;
+    reach("with an ipBlock", &[("client", 9090), ("guest", 9090)])?;
 
     // What goes out: names are looked up, and nothing else.
     kubectl.ok(&["delete", "networkpolicy", "--all"])?;
@@ -130,7 +135,7 @@ spec: {spec}
         .copied()
         .filter(|(caller, _)| *caller != "client")
         .collect();
-    reach("with egress for names", &others)?;
+    reach("with DNS-only egress", &others)?;
     let lookup = ["getent", "ahostsv4", "kubernetes.default.svc.cluster.local"];
     kubectl.ok(&[&["exec", "client", "--"][..], &lookup].concat())?;
 
@@ -138,11 +143,14 @@ spec: {spec}
     let eager =
         format!("echo GET / | nc -w 1 {web} 8080 > /tmp/answer; echo yes > /tmp/called; {idle}");
     kubectl.apply(&pod("eager", "default", second, &eager))?;
-    eventually("the pod has called", TIMEOUT, || {
+    eventually("the pod has made its call", TIMEOUT, || {
         kubectl.ok(&["exec", "eager", "--", "cat", "/tmp/called"])
     })?;
     let response = kubectl.ok(&["exec", "eager", "--", "cat", "/tmp/answer"])?;
-    ensure!(response.is_empty(), "it was answered {response:?}");
+    ensure!(
+        response.is_empty(),
+        "the first call was not blocked: {response:?}"
+    );
 
     kubectl.ok(&["delete", "networkpolicy", "--all"])?;
     reach("without policies again", &all_pairs)
@@ -166,11 +174,14 @@ fn reach(kubectl: &Kubectl, web: &str, what: &str, expected: &[(&str, u16)]) -> 
     let check = || -> Result<()> {
         let found = thread::scope(|scope| {
             let threads = CALLERS.map(|caller| scope.spawn(move || probe(caller)));
-            let results = threads.map(|one| one.join().expect("no caller panics"));
+            let results = threads.map(|one| one.join().expect("a client thread panicked"));
             results.into_iter().collect::<Result<Vec<_>>>()
         })?;
         let found: BTreeSet<(&str, u16)> = found.into_iter().flatten().collect();
-        ensure!(found == expected, "{found:?} reach it, not {expected:?}");
+        ensure!(
+            found == expected,
+            "reachable from {found:?}, expected {expected:?}"
+        );
         Ok(())
     };
     let (_, took) = eventually(what, TIMEOUT, check)?;

@@ -32,7 +32,7 @@ fn run_quick_start(kubectl: &Kubectl, namespace: &str) -> Result<()> {
     let nodes = kubectl.ok(&["get", "nodes"])?;
     ensure!(
         nodes.matches(" Ready ").count() == 2,
-        "two nodes are Ready: {nodes}"
+        "expected two Ready nodes: {nodes}"
     );
     kubectl.ok(&["create", "namespace", namespace])?;
     let n = |arguments: &[&str]| -> Result<String> {
@@ -41,7 +41,7 @@ fn run_quick_start(kubectl: &Kubectl, namespace: &str) -> Result<()> {
         kubectl.ok(&all)
     };
     // Every namespace gets its account before pods are admitted into it.
-    eventually("the default service account", ROLLOUT_TIMEOUT, || {
+    eventually("the default ServiceAccount exists", ROLLOUT_TIMEOUT, || {
         n(&["get", "serviceaccount", "default"])
     })?;
 
@@ -59,11 +59,11 @@ fn run_quick_start(kubectl: &Kubectl, namespace: &str) -> Result<()> {
     let pods = n(&["get", "pods", "-o", "wide", "-l", "app=web"])?;
     ensure!(
         pods.matches("1/1").count() == 4,
-        "four pods are ready: {pods}"
+        "expected four ready pods: {pods}"
     );
     ensure!(
         pods.contains("node-1") && pods.contains("node-2"),
-        "pods are spread over both nodes: {pods}"
+        "expected pods on both nodes: {pods}"
     );
 
     // A rolling update, and back.
@@ -89,7 +89,7 @@ fn run_quick_start(kubectl: &Kubectl, namespace: &str) -> Result<()> {
     ] {
         ensure!(
             described.contains(expected),
-            "describe shows {expected}: {described}"
+            "expected {expected} in the describe output: {described}"
         );
     }
     let pod = first_pod(kubectl, namespace)?;
@@ -104,7 +104,7 @@ fn run_quick_start(kubectl: &Kubectl, namespace: &str) -> Result<()> {
     ] {
         ensure!(
             described.contains(expected),
-            "describe shows {expected}: {described}"
+            "expected {expected} in the describe output: {described}"
         );
     }
 
@@ -115,9 +115,9 @@ fn run_quick_start(kubectl: &Kubectl, namespace: &str) -> Result<()> {
 
     n(&["delete", "deployment", "web"])?;
     n(&["delete", "service", "web"])?;
-    eventually("the pods are gone", ROLLOUT_TIMEOUT, || {
+    eventually("the pods are deleted", ROLLOUT_TIMEOUT, || {
         let pods = n(&["get", "pods", "-l", "app=web", "-o", "name"])?;
-        ensure!(pods.is_empty(), "left: {pods}");
+        ensure!(pods.is_empty(), "remaining pods: {pods}");
         Ok(())
     })?;
     n(&["delete", "namespace", namespace])?;
@@ -135,35 +135,39 @@ fn first_pod(kubectl: &Kubectl, namespace: &str) -> Result<String> {
     let pods = kubectl.json(&["-n", namespace, "get", "pods", "-l", "app=web"])?;
     pods["items"]
         .as_array()
-        .context("a list")?
+        .context("response has no items")?
         .iter()
         .find(|pod| pod["metadata"]["deletionTimestamp"].is_null())
         .and_then(|pod| pod["metadata"]["name"].as_str())
         .map(str::to_owned)
-        .context("a pod that stays")
+        .context("every pod is terminating")
 }
 
 /// The service comes to answer with this version; pods that end may still answer for a moment.
 fn wait_for_version(kubectl: &Kubectl, namespace: &str, version: &str) -> Result<()> {
-    eventually(&format!("{version} serves"), ROLLOUT_TIMEOUT, || {
-        let text = get_via_port_forward(kubectl, namespace, "service/web", ":80", "/")?;
-        ensure!(
-            text.trim_end().ends_with(&format!("version {version}")),
-            "{text}"
-        );
-        Ok(())
-    })?;
+    eventually(
+        &format!("the Service responds with {version}"),
+        ROLLOUT_TIMEOUT,
+        || {
+            let text = get_via_port_forward(kubectl, namespace, "service/web", ":80", "/")?;
+            ensure!(
+                text.trim_end().ends_with(&format!("version {version}")),
+                "{text}"
+            );
+            Ok(())
+        },
+    )?;
     Ok(())
 }
 
 /// kubectl picks the service's pod: one without a probe is ready before it listens, one that ends no longer does.
 fn port_forward(kubectl: &Kubectl, namespace: &str) -> Result<()> {
-    let (text, _) = eventually("port-forward to the service", ROLLOUT_TIMEOUT, || {
+    let (text, _) = eventually("port-forward to the Service works", ROLLOUT_TIMEOUT, || {
         get_via_port_forward(kubectl, namespace, "service/web", ":80", "/")
     })?;
     ensure!(
         text.contains("hello from web-"),
-        "port-forward serves: {text}"
+        "unexpected response through port-forward: {text}"
     );
     Ok(())
 }
@@ -193,7 +197,10 @@ fn check_proxy_subresource(kubectl: &Kubectl, namespace: &str, pod: &str) -> Res
         "jsonpath={.spec.nodeName}",
     ])?;
     let healthy = raw(format!("/api/v1/nodes/{}/proxy/healthz", node.trim()))?;
-    ensure!(healthy.trim() == "ok", "the node answers {healthy:?}");
+    ensure!(
+        healthy.trim() == "ok",
+        "unexpected node health response {healthy:?}"
+    );
     Ok(())
 }
 
@@ -228,7 +235,10 @@ fn get_via_port_forward(
         stream.write_all(request.as_bytes())?;
         let mut text = String::new();
         stream.read_to_string(&mut text)?;
-        ensure!(text.starts_with("HTTP/1.1 200"), "answered {text:?}");
+        ensure!(
+            text.starts_with("HTTP/1.1 200"),
+            "unexpected response {text:?}"
+        );
         Ok(text)
     })();
     child.kill()?;
@@ -258,7 +268,7 @@ fn logs_follow(kubectl: &Kubectl, namespace: &str, pod: &str) -> Result<()> {
     });
     let seen = requested.and_then(|_| {
         eventually("logs -f shows the request", ROLLOUT_TIMEOUT, || {
-            ensure!(reader.is_finished(), "not seen yet");
+            ensure!(reader.is_finished(), "the request is not in the log yet");
             Ok(())
         })
     });
@@ -268,11 +278,14 @@ fn logs_follow(kubectl: &Kubectl, namespace: &str, pod: &str) -> Result<()> {
     let found = reader
         .join()
         .map_err(|_| anyhow::anyhow!("the reader panicked"))?;
-    ensure!(found.is_some(), "logs -f ended without the request");
+    ensure!(
+        found.is_some(),
+        "logs -f exited without showing the request"
+    );
     let tail = kubectl.ok(&["-n", namespace, "logs", pod, "--tail=1"])?;
     ensure!(
         tail.lines().count() == 1,
-        "--tail=1 shows one line: {tail:?}"
+        "expected one line from --tail=1: {tail:?}"
     );
     Ok(())
 }
@@ -289,27 +302,27 @@ fn apply_directory(kubectl: &Kubectl, namespace: &str) -> Result<()> {
     for (name, text) in files {
         std::fs::write(folder.path().join(name), text)?;
     }
-    let path = folder.path().to_str().context("a path that is text")?;
+    let path = folder.path().to_str().context("path is not valid UTF-8")?;
     let first = kubectl.ok(&["-n", namespace, "apply", "-f", path])?;
     ensure!(
         first.matches(" created").count() == 4,
-        "four are created: {first}"
+        "expected four created objects: {first}"
     );
     wait_for_rollout(kubectl, namespace, "shop")?;
     let again = kubectl.ok(&["-n", namespace, "apply", "-f", path])?;
     ensure!(
         again.matches(" unchanged").count() == 4,
-        "four are unchanged: {again}"
+        "expected four unchanged objects: {again}"
     );
     // A typo is refused with its path.
     let typo = DEPLOYMENT.replace("replicas:", "replcias:");
     let wrong = folder.path().join("typo.yaml");
     std::fs::write(&wrong, typo)?;
-    let wrong = wrong.to_str().context("a path that is text")?;
+    let wrong = wrong.to_str().context("path is not valid UTF-8")?;
     let error = kubectl.fails(&["-n", namespace, "apply", "-f", wrong])?;
     ensure!(
         error.contains("replcias"),
-        "the misspelt field is named: {error}"
+        "the error does not name the misspelt field: {error}"
     );
     std::fs::remove_file(wrong)?;
     kubectl.ok(&["-n", namespace, "delete", "-f", path])?;

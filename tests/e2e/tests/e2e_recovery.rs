@@ -23,19 +23,22 @@ fn run(arguments: &[&str]) -> Result<std::process::Output> {
 fn run_ok(arguments: &[&str]) -> Result<String> {
     let output = run(arguments)?;
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-    ensure!(output.status.success(), "{arguments:?}: {stderr}");
+    ensure!(output.status.success(), "{arguments:?} failed: {stderr}");
     Ok(String::from_utf8(output.stdout)?)
 }
 
 /// Why it did not.
 fn run_expecting_failure(arguments: &[&str]) -> Result<String> {
     let output = run(arguments)?;
-    ensure!(!output.status.success(), "{arguments:?} works");
+    ensure!(
+        !output.status.success(),
+        "{arguments:?} succeeded unexpectedly"
+    );
     Ok(String::from_utf8(output.stderr)?)
 }
 
 fn text(path: &Path) -> Result<&str> {
-    path.to_str().context("a path")
+    path.to_str().context("path is not valid UTF-8")
 }
 
 fn wait_for_config_map(kubectl: &Kubectl, name: &str) -> Result<()> {
@@ -57,10 +60,14 @@ fn scheduled_backups(directory: &Path) -> Result<Vec<PathBuf>> {
 /// A server gets another address, and its old one again: it stays the member that it was.
 fn check_address_change(cluster: &Cluster, name: &str) -> Result<()> {
     let machine = cluster.machine(name)?;
-    let old = machine["address"].as_str().context("an address")?;
-    let (network, _) = old.rsplit_once('.').context("an IPv4 address")?;
+    let old = machine["address"]
+        .as_str()
+        .context("machine has no address")?;
+    let (network, _) = old.rsplit_once('.').context("address is not IPv4")?;
     let new = format!("{network}.222");
-    let namespace = machine["namespace"].as_str().context("a namespace")?;
+    let namespace = machine["namespace"]
+        .as_str()
+        .context("machine has no network namespace")?;
     let ip = |arguments: &[&str]| -> Result<String> {
         let output = Command::new("nsenter")
             .args([&format!("--net={namespace}"), "ip"])
@@ -70,7 +77,10 @@ fn check_address_change(cluster: &Cluster, name: &str) -> Result<()> {
         Ok(String::from_utf8(output.stdout)?)
     };
     let shown = ip(&["-o", "-4", "addr", "show", "to", old])?;
-    let interface = shown.split_whitespace().nth(1).context("an interface")?;
+    let interface = shown
+        .split_whitespace()
+        .nth(1)
+        .context("no interface has the address")?;
     ip(&["addr", "add", &format!("{new}/24"), "dev", interface])?;
 
     let args = cluster.stop_machine(name, Signal::SIGTERM)?;
@@ -80,20 +90,24 @@ fn check_address_change(cluster: &Cluster, name: &str) -> Result<()> {
         .collect();
     for (address, args) in [(&*new, &moved), (old, &args)] {
         cluster.start_machine(name, &trireme()?, args)?;
-        eventually("the server is a member at its address", TIMEOUT, || {
-            let servers = cluster.status()?["servers"].clone();
-            let all = servers.as_array().context("servers")?;
-            let own = all.iter().find(|server| server["name"] == name);
-            let own = own.with_context(|| servers.to_string())?;
-            let is_there = own["address"]
-                .as_str()
-                .is_some_and(|it| it.starts_with(address));
-            ensure!(
-                all.len() == 3 && is_there && own["healthy"] == true,
-                "{servers}"
-            );
-            Ok(())
-        })?;
+        eventually(
+            "the server is a healthy member at the expected address",
+            TIMEOUT,
+            || {
+                let servers = cluster.status()?["servers"].clone();
+                let all = servers.as_array().context("servers")?;
+                let own = all.iter().find(|server| server["name"] == name);
+                let own = own.with_context(|| servers.to_string())?;
+                let is_there = own["address"]
+                    .as_str()
+                    .is_some_and(|it| it.starts_with(address));
+                ensure!(
+                    all.len() == 3 && is_there && own["healthy"] == true,
+                    "{servers}"
+                );
+                Ok(())
+            },
+        )?;
         if address != old {
             cluster.stop_machine(name, Signal::SIGTERM)?;
         }
@@ -121,10 +135,10 @@ fn recovers_from_lost_quorum_and_from_backup() -> Result<()> {
     let data_flag = ["--data", text(&data)?];
     let saved = run_ok(&[&["backup", "save", by_hand][..], &data_flag].concat())?;
     ensure!(saved.contains("revision"), "{saved}");
-    ensure!(run_ok(&["backup", "verify", by_hand])?.contains("is whole"));
+    ensure!(run_ok(&["backup", "verify", by_hand])?.contains("is valid"));
     let taken = run_expecting_failure(&[&["backup", "save", by_hand][..], &data_flag].concat())?;
     ensure!(taken.contains("exists"), "{taken}");
-    eventually("each server writes one", TIMEOUT, || {
+    eventually("each server writes a backup", TIMEOUT, || {
         let created = scheduled_backups(&backups)?;
         ensure!(created.len() == 3, "{created:?}");
         for file in created {
@@ -136,7 +150,7 @@ fn recovers_from_lost_quorum_and_from_backup() -> Result<()> {
     let bytes = std::fs::read(&file)?;
     std::fs::write(&cut, &bytes[..bytes.len() / 2])?;
     let stderr = run_expecting_failure(&["backup", "verify", text(&cut)?])?;
-    ensure!(stderr.contains("cut short"), "{stderr}");
+    ensure!(stderr.contains("truncated"), "{stderr}");
 
     check_address_change(&cluster, "server-3")?;
 
@@ -147,11 +161,11 @@ fn recovers_from_lost_quorum_and_from_backup() -> Result<()> {
         std::fs::remove_dir_all(data.join(lost))?;
     }
     let status = run_ok(&[&["status"][..], &data_flag].concat())?;
-    ensure!(status.contains("The majority is lost"), "{status}");
+    ensure!(status.contains("Quorum is lost"), "{status}");
     let survivor = data.join("server-2");
     let survivor = text(&survivor)?;
     let open = run_expecting_failure(&["recover", "--data", survivor])?;
-    ensure!(open.contains("has it open"), "{open}");
+    ensure!(open.contains("locked by another process"), "{open}");
     let args = cluster.stop_machine("server-2", Signal::SIGTERM)?;
     let dry_run = run_ok(&["recover", "--data", survivor])?;
     ensure!(dry_run.contains("Nothing was changed"), "{dry_run}");
@@ -171,7 +185,7 @@ fn recovers_from_lost_quorum_and_from_backup() -> Result<()> {
     let restored = cluster.scratch().join("restored");
     let restored = text(&restored)?;
     let address = cluster.machine("server-1")?["address"].clone();
-    let address = address.as_str().context("an address")?;
+    let address = address.as_str().context("machine has no address")?;
     let restore = [
         "backup", "restore", by_hand, "--data", restored, "--name", "anew",
     ];
@@ -181,7 +195,7 @@ fn recovers_from_lost_quorum_and_from_backup() -> Result<()> {
     let args = ["server", "--data", restored, "--name", "anew"].map(str::to_owned);
     cluster.start_machine("server-1", &trireme()?, &args)?;
     let kubeconfig = Path::new(restored).join("kubeconfig");
-    eventually("a kubeconfig", TIMEOUT, || {
+    eventually("the restored server writes a kubeconfig", TIMEOUT, || {
         ensure!(kubeconfig.exists(), "{}", cluster.logs());
         Ok(())
     })?;
@@ -191,7 +205,7 @@ fn recovers_from_lost_quorum_and_from_backup() -> Result<()> {
     ensure!(unknown.contains("not found"), "{unknown}");
     kubectl.ok(&["create", "configmap", "after"])?;
     // Others join it by its own token, not by that of the cluster that the state is from.
-    let (token, _) = eventually("its token is known", TIMEOUT, || {
+    let (token, _) = eventually("the new join token is stored", TIMEOUT, || {
         let secrets = kubectl.ok(&["get", "secrets", "-n", "kube-system", "-o", "name"])?;
         ensure!(secrets.matches("join-token").count() == 2, "{secrets}");
         run_ok(&["token", "--data", restored])
@@ -199,7 +213,7 @@ fn recovers_from_lost_quorum_and_from_backup() -> Result<()> {
     let other = cluster.scratch().join("other");
     let join = format!("{address}:6443");
     let second = cluster.machine("server-2")?["address"].clone();
-    let second = second.as_str().context("an address")?;
+    let second = second.as_str().context("machine has no address")?;
     let args = [
         "server",
         "--data",
@@ -212,7 +226,7 @@ fn recovers_from_lost_quorum_and_from_backup() -> Result<()> {
     let args = [&args[..], &["--join", &join, "--token", token.trim()]].concat();
     let args: Vec<String> = args.into_iter().map(str::to_owned).collect();
     cluster.start_machine("server-2", &trireme()?, &args)?;
-    eventually("a second server", TIMEOUT, || {
+    eventually("a second server joins", TIMEOUT, || {
         let kubeconfig = text(&kubeconfig)?;
         let members = run_ok(&["member", "list", "--kubeconfig", kubeconfig])?;
         ensure!(members.contains("second"), "{members}");
@@ -256,7 +270,7 @@ fn has_text(bytes: &[u8], text: &str) -> bool {
 fn unpacked(backup: &Path) -> Result<Vec<u8>> {
     let bytes = std::fs::read(backup)?;
     let mut ends = bytes.iter().enumerate().filter(|(_, byte)| **byte == b'\n');
-    let (end, _) = ends.nth(1).context("two lines")?;
+    let (end, _) = ends.nth(1).context("backup has no two-line header")?;
     let mut body = zstd::Decoder::with_buffer(&bytes[end + 1..])?.single_frame();
     let mut unpacked = Vec::new();
     std::io::Read::read_to_end(&mut body, &mut unpacked)?;
@@ -319,7 +333,10 @@ fn secrets_are_encrypted_at_rest() -> Result<()> {
     let read = |kubectl: &Kubectl| -> Result<Value> {
         Ok(kubectl.json(&["get", "secret", "hidden"])?["data"]["password"].take())
     };
-    ensure!(read(&kubectl)? == hidden[0], "it is another one");
+    ensure!(
+        read(&kubectl)? == hidden[0],
+        "the Secret has an unexpected value"
+    );
     secret(&hidden[1])?;
     // What changes nothing is no write, though it would be other bytes on the disk.
     let version = || -> Result<Value> {
@@ -327,11 +344,14 @@ fn secrets_are_encrypted_at_rest() -> Result<()> {
     };
     let before = version()?;
     secret(&hidden[1])?;
-    ensure!(version()? == before, "it was written again");
+    ensure!(
+        version()? == before,
+        "a no-op update changed the resourceVersion"
+    );
 
-    let (created, _) = eventually("the log has who made it", TIMEOUT, || {
+    let (created, _) = eventually("the audit log records the creation", TIMEOUT, || {
         let mut created = audit_entries(cluster.scratch(), "create", "hidden")?;
-        created.pop().context("no line")
+        created.pop().context("no audit entry")
     })?;
     ensure!(
         created["user"]["username"] == "kubernetes-admin"
@@ -342,7 +362,7 @@ fn secrets_are_encrypted_at_rest() -> Result<()> {
         "{created}"
     );
     kubectl.fails(&["get", "secret", "nothing"])?;
-    eventually("it has what was not found", TIMEOUT, || {
+    eventually("the audit log records the 404", TIMEOUT, || {
         let asked = audit_entries(cluster.scratch(), "get", "nothing")?;
         let mut codes = asked.iter().map(|line| &line["responseStatus"]["code"]);
         ensure!(codes.any(|code| code == 404), "{asked:?}");
@@ -355,7 +375,7 @@ fn secrets_are_encrypted_at_rest() -> Result<()> {
     for name in ["server-1", "server-2", "server-3"] {
         let args = cluster.stop_machine(name, Signal::SIGTERM)?;
         cluster.start_machine(name, &trireme()?, &args)?;
-        eventually("all servers are well", TIMEOUT, || {
+        eventually("all servers are healthy", TIMEOUT, || {
             let servers = cluster.status()?["servers"].clone();
             let all = servers.as_array().context("servers")?;
             let healthy = all.iter().filter(|server| server["healthy"] == true);
@@ -363,31 +383,37 @@ fn secrets_are_encrypted_at_rest() -> Result<()> {
             Ok(())
         })?;
     }
-    ensure!(read(&kubectl)? == hidden[1], "it is another one");
+    ensure!(
+        read(&kubectl)? == hidden[1],
+        "the Secret has an unexpected value"
+    );
     let [whole, bare] = ["whole", "bare"].map(|name| cluster.scratch().join(name));
     run_ok(&[&["backup", "save", text(&whole)?][..], &data_flag].concat())?;
     let save = ["backup", "save", text(&bare)?, "--without-key"];
     run_ok(&[&save[..], &data_flag].concat())?;
     ensure!(
         has_text(&unpacked(&whole)?, plain),
-        "the backup is searched in vain"
+        "the search misses the unencrypted control value in the backup"
     );
     ensure!(
         any_file_contains(cluster.scratch(), plain)?,
-        "the files are searched in vain"
+        "the search misses the unencrypted control value on disk"
     );
     for value in &hidden {
         ensure!(
             !any_file_contains(cluster.scratch(), value)?,
-            "a file shows {value}"
+            "a file contains the Secret value {value}"
         );
         let plain = STANDARD.decode(value)?;
         let plain = String::from_utf8(plain)?;
         ensure!(
             !any_file_contains(cluster.scratch(), &plain)?,
-            "a file shows {plain}"
+            "a file contains the Secret value {plain}"
         );
-        ensure!(!has_text(&unpacked(&whole)?, value), "the backup does");
+        ensure!(
+            !has_text(&unpacked(&whole)?, value),
+            "the backup contains a Secret value"
+        );
     }
 
     // Another cluster reads it, by the backup alone or by the key beside it.
@@ -395,10 +421,10 @@ fn secrets_are_encrypted_at_rest() -> Result<()> {
     let key_file = cluster.scratch().join("key");
     std::fs::write(&key_file, key)?;
     let address = cluster.machine("server-1")?["address"].clone();
-    let address = address.as_str().context("an address")?;
+    let address = address.as_str().context("machine has no address")?;
     cluster.stop_all()?;
     for (backup, key) in [(&whole, None), (&bare, Some(&key_file))] {
-        let name = backup.file_name().context("a name")?;
+        let name = backup.file_name().context("path has no file name")?;
         let restored = data.join(name);
         let restored = text(&restored)?;
         let restore = ["backup", "restore", text(backup)?, "--data", restored];
@@ -414,9 +440,12 @@ fn secrets_are_encrypted_at_rest() -> Result<()> {
         let args = ["server", "--data", restored, "--name", "anew"].map(str::to_owned);
         cluster.start_machine("server-1", &trireme()?, &args)?;
         let kubeconfig = Path::new(restored).join("kubeconfig");
-        eventually("the Secret is read", TIMEOUT, || {
+        eventually("the restored Secret is readable", TIMEOUT, || {
             let kubectl = Kubectl::new("1.37", &kubeconfig, cluster.scratch())?;
-            ensure!(read(&kubectl)? == hidden[1], "it is another one");
+            ensure!(
+                read(&kubectl)? == hidden[1],
+                "the Secret has an unexpected value"
+            );
             Ok(())
         })?;
         cluster.stop_machine("server-1", Signal::SIGTERM)?;

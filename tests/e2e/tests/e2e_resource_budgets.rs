@@ -45,11 +45,15 @@ fn startup_and_idle_usage_are_within_budget() -> Result<()> {
     times.sort();
     let median = times[times.len() / 2];
     println!(
-        "pod created -> all containers running, image present: median of {PODS} {median:?} (aim 300 ms), least {:?}, most {:?}",
+        "pod created -> all containers running, image present: median of {PODS} {median:?} (target 300 ms), min \
+         {:?}, max {:?}",
         times[0],
         times[times.len() - 1]
     );
-    ensure!(median <= POD_LIMIT, "median {median:?}");
+    ensure!(
+        median <= POD_LIMIT,
+        "median pod startup time {median:?} exceeds the limit"
+    );
     idle(&cluster)?;
     cluster.down()
 }
@@ -122,7 +126,10 @@ impl IdleServer {
     /// Processor time used since its start.
     fn ticks(&self) -> Result<u64> {
         let text = std::fs::read_to_string(format!("/proc/{}/stat", self.pid))?;
-        let rest = text.rsplit_once(") ").context("a stat line")?.1;
+        let rest = text
+            .rsplit_once(") ")
+            .context("malformed /proc/PID/stat")?
+            .1;
         let fields: Vec<&str> = rest.split(' ').collect();
         Ok(fields[11].parse::<u64>()? + fields[12].parse::<u64>()?)
     }
@@ -165,7 +172,7 @@ async fn pod_starts(cluster: &Cluster) -> Result<Vec<Duration>> {
         };
         let mut watch = client.watch(kinds::POD, &options).await?;
         loop {
-            let event = watch.next().await.context("the watch ended")??;
+            let event = watch.next().await.context("the watch closed")??;
             if let WatchEvent::Modified(pod) = event
                 && runs(&pod)
             {
@@ -201,7 +208,10 @@ fn client(cluster: &Cluster) -> Result<Client> {
         .iter()
         .map(|name| {
             let address = cluster.machine(name)?["address"].clone();
-            Ok(format!("{}:6443", address.as_str().context("an address")?))
+            Ok(format!(
+                "{}:6443",
+                address.as_str().context("machine has no address")?
+            ))
         })
         .collect::<Result<Vec<_>>>()?;
     Ok(Client::new(ClientConfig::new(servers, config, "figures"))?)

@@ -23,11 +23,11 @@ fn volume_data_outlives_pods_and_is_deleted_with_claim() -> Result<()> {
             registry.host()
         ),
     )?;
-    let registries = registries.to_str().context("a path that is text")?;
+    let registries = registries.to_str().context("path is not valid UTF-8")?;
     let cluster = Cluster::up(&["--servers", "1", "--nodes", "2", "--registries", registries])?;
     let kubectl = cluster.kubectl(KUBECTL)?;
     let all = || -> Result<()> {
-        eventually("the default service account", TIMEOUT, || {
+        eventually("the default ServiceAccount exists", TIMEOUT, || {
             kubectl.ok(&["get", "serviceaccount", "default"])
         })?;
         check_data_persists(&kubectl, &image)?;
@@ -51,7 +51,7 @@ spec:
     let claim = kubectl.json(&["get", "pvc", "data-db-0"])?;
     ensure!(
         claim["spec"]["storageClassName"] == "local-path" && claim["status"]["phase"] == "Pending",
-        "it waits for its first pod: {claim}"
+        "the claim must wait for its first consumer: {claim}"
     );
     let pod = format!(
         "apiVersion: v1
@@ -71,15 +71,22 @@ spec:
     );
     kubectl.apply(&pod)?;
     let times = |wanted: usize| {
-        eventually(&format!("{wanted} pods wrote"), TIMEOUT, || {
-            let found = kubectl.ok(&["exec", "db-0", "--", "cat", "/data/times"])?;
-            ensure!(found.lines().count() == wanted, "found {found:?}");
-            Ok(())
-        })
+        eventually(
+            &format!("{wanted} pods have written to the volume"),
+            TIMEOUT,
+            || {
+                let found = kubectl.ok(&["exec", "db-0", "--", "cat", "/data/times"])?;
+                ensure!(found.lines().count() == wanted, "found {found:?}");
+                Ok(())
+            },
+        )
     };
     times(1)?;
     let (volume, directory) = volume_of(kubectl, "data-db-0")?;
-    ensure!(directory.join("db/times").exists(), "{directory:?} has it");
+    ensure!(
+        directory.join("db/times").exists(),
+        "the data file is missing from {directory:?}"
+    );
 
     // The claim stays as long as the pod has it.
     kubectl.ok(&["delete", "pvc", "data-db-0", "--wait=false"])?;
@@ -105,7 +112,7 @@ spec:
     kubectl.apply(&pod)?;
     times(2)?;
     let second = node_of(kubectl, "db-0")?;
-    ensure!(first == second, "from {first} to {second}");
+    ensure!(first == second, "the pod moved from {first} to {second}");
     let (volume, directory) = volume_of(kubectl, "data-db-0")?;
     kubectl.ok(&["delete", "pod", "db-0"])?;
     kubectl.ok(&["delete", "pvc", "data-db-0"])?;
@@ -134,7 +141,7 @@ spec:
             resources: {{requests: {{storage: 1Gi}}}}
 "
     ))?;
-    eventually("the pod wrote", TIMEOUT, || {
+    eventually("the pod has written to the volume", TIMEOUT, || {
         let listed = kubectl.ok(&["exec", "cache", "--", "ls", "-ln", "/scratch/file"])?;
         let owner: Vec<&str> = listed.split_whitespace().skip(2).take(2).collect();
         ensure!(owner == ["1000", "2000"], "{listed}");
@@ -148,26 +155,30 @@ spec:
 fn node_of(kubectl: &Kubectl, pod: &str) -> Result<String> {
     let pod = kubectl.json(&["get", "pod", pod])?;
     let node = pod["spec"]["nodeName"].as_str();
-    Ok(node.context("a node")?.to_owned())
+    Ok(node.context("pod has no node")?.to_owned())
 }
 
 /// A claim's volume, and its directory: the nodes of this cluster share the machine's file system.
 fn volume_of(kubectl: &Kubectl, claim: &str) -> Result<(String, PathBuf)> {
     let claim = kubectl.json(&["get", "pvc", claim])?;
-    let name = claim["spec"]["volumeName"].as_str().context("a volume")?;
+    let name = claim["spec"]["volumeName"]
+        .as_str()
+        .context("claim has no volume")?;
     let volume = kubectl.json(&["get", "pv", name])?;
-    let path = volume["spec"]["local"]["path"].as_str().context("a path")?;
-    ensure!(Path::new(path).is_dir(), "{path} is a directory");
+    let path = volume["spec"]["local"]["path"]
+        .as_str()
+        .context("volume has no local path")?;
+    ensure!(Path::new(path).is_dir(), "{path} is not a directory");
     Ok((name.to_owned(), PathBuf::from(path)))
 }
 
 fn wait_for_volume_deletion(kubectl: &Kubectl, volume: &str, directory: &Path) -> Result<()> {
-    eventually("the volume is gone", TIMEOUT, || {
+    eventually("the volume is deleted", TIMEOUT, || {
         let left = kubectl.ok(&["get", "pv", volume, "--ignore-not-found", "-o", "name"])?;
         ensure!(left.is_empty(), "{left}");
         Ok(())
     })?;
-    ensure!(!directory.exists(), "{} is gone", directory.display());
+    ensure!(!directory.exists(), "{} still exists", directory.display());
     Ok(())
 }
 
@@ -190,7 +201,9 @@ fn run(cluster: &Cluster, machine: Option<&str>, arguments: &[&str]) -> Result<S
     let mut command = Command::new("env");
     if let Some(machine) = machine {
         let namespace = cluster.machine(machine)?["namespace"].clone();
-        let namespace = namespace.as_str().context("a path")?;
+        let namespace = namespace
+            .as_str()
+            .context("machine has no network namespace")?;
         command.args(["nsenter", &format!("--net={namespace}")]);
     }
     let output = command.arg(trireme()?).args(arguments).output()?;
@@ -255,7 +268,10 @@ fn restore_and_rejoin(cluster: &Cluster) -> Result<()> {
 
     let agent = cluster.stop_machine("node-1", Signal::SIGTERM)?;
     let cgroup_root = agent.iter().skip_while(|it| *it != "--cgroup-root").nth(1);
-    let (node_data, cgroup_root) = (text(node.clone()), cgroup_root.context("a cgroup")?);
+    let (node_data, cgroup_root) = (
+        text(node.clone()),
+        cgroup_root.context("node agent has no --cgroup-root argument")?,
+    );
     let leave = ["leave", "--data", &node_data, "--cgroup-root", cgroup_root];
     let report = run(cluster, Some("node-1"), &leave)?;
     ensure!(
@@ -269,7 +285,7 @@ fn restore_and_rejoin(cluster: &Cluster) -> Result<()> {
     std::fs::remove_dir_all(&server)?;
     let address = cluster.machine("server-1")?["address"].clone();
     let (address, data) = (
-        address.as_str().context("an address")?,
+        address.as_str().context("machine has no address")?,
         text(server.clone()),
     );
     let restore = ["backup", "restore", &backup, "--data", &data];

@@ -11,7 +11,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 fn run(arguments: &[&str], data: &Path) -> Result<Output> {
-    let (command, rest) = arguments.split_first().context("a command")?;
+    let (command, rest) = arguments.split_first().context("no subcommand given")?;
     let mut process = Command::new(trireme()?);
     process.arg(command).arg("--data").arg(data).args(rest);
     Ok(process.output()?)
@@ -61,32 +61,37 @@ fn down_stops_cluster_whose_files_were_deleted() -> Result<()> {
     let cluster = Cluster::up(&["--servers", "1", "--nodes", "1", "--no-sample"])?;
     let data = cluster.data();
     let state = cluster.state()?;
-    let id = state["id"].as_str().context("an id")?.to_owned();
+    let id = state["id"]
+        .as_str()
+        .context("up.json has no id")?
+        .to_owned();
     ensure!(
         !host_resources(&id)?.is_empty(),
-        "{id} is nowhere to be seen"
+        "found no resources of the running cluster {id}"
     );
 
     let rejected = run(&["up", "--servers", "3"], &data)?;
     ensure!(!rejected.status.success());
-    let words = "has 1 servers and 1 nodes, and keeps them";
+    let words = "has 1 servers and 1 nodes, and cannot be resized";
     ensure!(text(&rejected).contains(words), "{}", text(&rejected));
 
     // As far as it can be: mounts of running containers hold what is below them.
     Command::new("rm").arg("-rf").arg(&data).output()?;
     ensure!(!data.join("up.json").exists());
     let elsewhere = run(&["down"], &data.with_extension("other"))?;
-    let named = format!("a cluster runs in {}", data.display());
+    let named = format!("a cluster is running in {}", data.display());
     ensure!(text(&elsewhere).contains(&named), "{}", text(&elsewhere));
     let ended = run(&["down"], &data)?;
     ensure!(ended.status.success(), "{}", text(&ended));
     let found = host_resources(&id)?;
     ensure!(found.is_empty(), "left behind: {found:?}");
     for machine in state["machines"].as_array().into_iter().flatten() {
-        let pid = machine["process"]["pid"].as_i64().context("a process")?;
+        let pid = machine["process"]["pid"]
+            .as_i64()
+            .context("machine has no PID")?;
         // One that ended and that nobody has waited for yet has no command line any more.
         let line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-        ensure!(line.is_empty(), "{machine} still runs");
+        ensure!(line.is_empty(), "{machine} is still running");
     }
     ensure!(!data.exists());
     Ok(())
@@ -98,13 +103,16 @@ fn cluster_id_is_exclusive() -> Result<()> {
     let arguments = ["--servers", "1", "--nodes", "1", "--no-sample"];
     let cluster = Cluster::up(&arguments)?;
     let mut state = cluster.state()?;
-    let id = state["id"].as_str().context("an id")?.to_owned();
+    let id = state["id"]
+        .as_str()
+        .context("up.json has no id")?
+        .to_owned();
     let old = cluster.scratch().join("old");
     std::fs::create_dir(&old)?;
     state["balancer"] = serde_json::Value::Null;
     for machine in state["machines"].as_array_mut().into_iter().flatten() {
         machine["process"] = serde_json::Value::Null;
-        let name = machine["name"].as_str().context("a name")?;
+        let name = machine["name"].as_str().context("machine has no name")?;
         machine["data"] = old.join(name).display().to_string().into();
     }
     std::fs::write(old.join("up.json"), state.to_string())?;
@@ -116,18 +124,21 @@ fn cluster_id_is_exclusive() -> Result<()> {
     ensure!(ended.status.success() && !old.exists(), "{}", text(&ended));
     ensure!(
         host_resources(&id)? == there,
-        "{:?} of {there:?}",
+        "only {:?} remain of {there:?}",
         host_resources(&id)?
     );
     let node = &cluster.status()?["nodes"][0];
     ensure!(node["ready"] == true, "{node}");
 
     // One that is being removed has it, too, though its bridge is gone.
-    let bridge = state["bridge"].as_str().context("a bridge")?;
+    let bridge = state["bridge"].as_str().context("up.json has no bridge")?;
     let gone = Command::new("ip").args(["link", "del", bridge]).status()?;
     ensure!(gone.success());
     let next = Cluster::up(&["--servers", "1", "--nodes", "0", "--no-sample"])?;
-    ensure!(next.state()?["id"] != id.as_str(), "{id} was given twice");
+    ensure!(
+        next.state()?["id"] != id.as_str(),
+        "cluster ID {id} was assigned twice"
+    );
     next.down()?;
     cluster.down()
 }
@@ -149,13 +160,13 @@ fn interrupted_up_leaves_nothing_behind() -> Result<()> {
         if let Ok(text) = std::fs::read(&file) {
             break serde_json::from_slice::<serde_json::Value>(&text)?;
         }
-        ensure!(process.try_wait()?.is_none(), "up has ended");
+        ensure!(process.try_wait()?.is_none(), "trireme up exited early");
         std::thread::yield_now();
     };
     kill(Pid::from_raw(i32::try_from(process.id())?), Signal::SIGINT)?;
     let output = process.wait_with_output()?;
     ensure!(output.status.code() == Some(1), "{:?}", output.status);
-    let found = host_resources(state["id"].as_str().context("an id")?)?;
+    let found = host_resources(state["id"].as_str().context("up.json has no id")?)?;
     ensure!(found.is_empty(), "left behind: {found:?}");
     ensure!(!data.exists());
     Ok(())
@@ -193,7 +204,7 @@ fn up_survives_closed_stdout_and_restarts_with_same_flags() -> Result<()> {
         .stdout(Stdio::piped())
         .spawn()?;
     let mut line = String::new();
-    BufReader::new(process.stdout.take().context("its output")?).read_line(&mut line)?;
+    BufReader::new(process.stdout.take().context("stdout is not piped")?).read_line(&mut line)?;
     let status = process.wait()?;
     ensure!(status.success(), "{status} after {line:?}");
 

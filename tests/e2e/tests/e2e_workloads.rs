@@ -25,7 +25,7 @@ fn workload_controllers_work() -> Result<()> {
             registry.host()
         ),
     )?;
-    let mirrors = mirrors.to_str().context("a path that is text")?;
+    let mirrors = mirrors.to_str().context("path is not valid UTF-8")?;
     let cluster = Cluster::up(&["--servers", "1", "--nodes", "2", "--registries", mirrors])?;
     let kubectl = cluster.kubectl(KUBECTL)?;
     let all = || -> Result<()> {
@@ -54,7 +54,7 @@ fn create_cron_job(kubectl: &Kubectl, image: &str) -> Result<()> {
 }
 
 fn check_cron_job_ran(kubectl: &Kubectl) -> Result<()> {
-    eventually("the minute's job is complete", TIMEOUT, || {
+    eventually("the scheduled Job completes", TIMEOUT, || {
         let cron = kubectl.json(&["get", "cronjob", "tidy"])?;
         let last = &cron["status"]["lastSuccessfulTime"];
         ensure!(last.is_string(), "status {}", cron["status"]);
@@ -102,7 +102,7 @@ spec:
     let logs = kubectl.ok(&["logs", "-l", "job-name=each", "--tail=-1"])?;
     let printed: BTreeSet<&str> = logs.lines().collect();
     let all = ["0 of each-0", "1 of each-1", "2 of each-2", "3 of each-3"];
-    ensure!(printed == all.into(), "every index once: {logs}");
+    ensure!(printed == all.into(), "expected each index once: {logs}");
     let table = kubectl.ok(&["get", "job", "each", "--no-headers"])?;
     ensure!(
         table.contains("Complete") && table.contains("4/4"),
@@ -116,9 +116,9 @@ spec:
 }
 
 fn wait_for_pods_deleted(kubectl: &Kubectl, selector: &str) -> Result<()> {
-    eventually("its pods are gone", TIMEOUT, || {
+    eventually("the pods are deleted", TIMEOUT, || {
         let pods = kubectl.ok(&["get", "pods", "-l", selector, "-o", "name"])?;
-        ensure!(pods.is_empty(), "left: {pods}");
+        ensure!(pods.is_empty(), "remaining pods: {pods}");
         Ok(())
     })?;
     Ok(())
@@ -146,7 +146,7 @@ spec:
     wait_for_rollout(kubectl, "daemonset/agent")?;
     let placements = || -> Result<BTreeSet<String>> {
         let pods = kubectl.json(&["get", "pods", "-l", "app=agent"])?;
-        let pods = pods["items"].as_array().context("a list")?;
+        let pods = pods["items"].as_array().context("response has no items")?;
         let placement = |pod: &serde_json::Value| {
             let value = &pod["spec"]["containers"][0]["env"][0]["value"];
             format!("{value} on {}", pod["spec"]["nodeName"]).replace('"', "")
@@ -200,7 +200,7 @@ spec:
     let claims = kubectl.ok(&["get", "persistentvolumeclaims", "--no-headers"])?;
     ensure!(claims.matches(" Bound ").count() == 2, "{claims}");
     // The name leads to the pod, whatever its address is.
-    eventually("db-0 finds db-1 by its name", TIMEOUT, || {
+    eventually("db-0 resolves db-1 by name", TIMEOUT, || {
         let name = "db-1.db.default.svc.cluster.local";
         kubectl.ok(&["exec", "db-0", "--", "nslookup", name])
     })?;
@@ -218,7 +218,7 @@ spec:
     let claims = kubectl.ok(&["get", "persistentvolumeclaims", "-o", "name"])?;
     ensure!(
         claims.lines().count() == 2,
-        "claims outlive the set: {claims}"
+        "claims must outlive the StatefulSet: {claims}"
     );
     kubectl.ok(&["delete", "persistentvolumeclaims", "--all", TIMEOUT_FLAG])?;
     Ok(())
@@ -243,12 +243,16 @@ spec:
     wait_for_rollout(kubectl, "deployment/web")?;
     let budget = ["create", "poddisruptionbudget", "web", "--selector=app=web"];
     kubectl.ok(&[&budget[..], &["--min-available=2"]].concat())?;
-    eventually("the budget is counted", TIMEOUT, || {
-        let budget = kubectl.json(&["get", "poddisruptionbudget", "web"])?;
-        let healthy = &budget["status"]["currentHealthy"];
-        ensure!(*healthy == 2, "status {}", budget["status"]);
-        Ok(())
-    })?;
+    eventually(
+        "the disruption budget status is calculated",
+        TIMEOUT,
+        || {
+            let budget = kubectl.json(&["get", "poddisruptionbudget", "web"])?;
+            let healthy = &budget["status"]["currentHealthy"];
+            ensure!(*healthy == 2, "status {}", budget["status"]);
+            Ok(())
+        },
+    )?;
     let drain = |limit: &'static str| ["drain", "node-1", "--ignore-daemonsets", "--force", limit];
     let error = kubectl.fails(&drain("--timeout=3s"))?;
     ensure!(
@@ -294,7 +298,7 @@ spec: {hard: {pods: '1', requests.memory: 40Mi}}
         ]
     };
     eventually(
-        "the quota is counted and the account there",
+        "the quota status and the default ServiceAccount exist",
         TIMEOUT,
         || kubectl.ok(&run("one")),
     )?;
@@ -330,7 +334,7 @@ spec: {{containers: [{{name: main, image: {image}, resources: {{requests: {{cpu:
     );
     let file = cluster.scratch().join("huge.yaml");
     std::fs::write(&file, &huge)?;
-    let file = file.to_str().context("a path that is text")?;
+    let file = file.to_str().context("path is not valid UTF-8")?;
     let reason = "Insufficient cpu: wants 1000, free ";
     let printed = explain(&["--what-if", file])?;
     ensure!(
@@ -341,7 +345,7 @@ spec: {{containers: [{{name: main, image: {image}, resources: {{requests: {{cpu:
     kubectl.apply(&huge)?;
     let printed = explain(&["pod/huge"])?;
     ensure!(
-        printed.contains("default/huge waits: ") && printed.contains(reason),
+        printed.contains("default/huge is pending:") && printed.contains(reason),
         "{printed}"
     );
     kubectl.ok(&["delete", "pod", "huge"])?;

@@ -230,7 +230,12 @@ impl Fixture {
         let cluster = Cluster::up(&["--servers", "3", "--nodes", "1"])?;
         let kubectl = cluster.kubectl("1.37")?;
         let node = cluster.machine("node-1")?;
-        let text = |field: &str| node[field].as_str().map(str::to_owned).context("a machine");
+        let text = |field: &str| {
+            node[field]
+                .as_str()
+                .map(str::to_owned)
+                .context("machine entry lacks a field")
+        };
         let address: Ipv4Addr = text("address")?.parse()?;
         let mut manifest = SERVICES.to_owned();
         for version in ["v1", "v2"] {
@@ -246,7 +251,7 @@ impl Fixture {
         let echo = "echo.members.svc.cluster.local";
         kubectl.apply(&virtual_service("echo", echo, echo, "mesh", 25))?;
         let token = cluster.scratch().join("token");
-        let (made, _) = eventually("a token", TIMEOUT, || {
+        let (made, _) = eventually("a token is issued", TIMEOUT, || {
             kubectl.ok(&[
                 "-n",
                 NAMESPACE,
@@ -274,7 +279,7 @@ impl Fixture {
             .output()?;
         ensure!(
             output.status.success(),
-            "trireme {arguments:?}: {}",
+            "trireme {arguments:?} failed: {}",
             String::from_utf8_lossy(&output.stderr)
         );
         Ok(String::from_utf8(output.stdout)?)
@@ -335,7 +340,7 @@ impl Fixture {
         let program = peers().join("envoy/bin/envoy");
         ensure!(
             program.exists(),
-            "scripts/peers.sh fetches {}",
+            "{} is missing; run scripts/peers.sh to download it",
             program.display()
         );
         let file = file.display().to_string();
@@ -347,8 +352,10 @@ impl Fixture {
             let lines: Vec<&str> = text.lines().collect();
             lines[lines.len().saturating_sub(30)..].join("\n")
         };
-        let (_, took) = eventually("Envoy serves", TIMEOUT, || self.responding_version(&[]))
-            .with_context(log)?;
+        let (_, took) = eventually("Envoy serves requests", TIMEOUT, || {
+            self.responding_version(&[])
+        })
+        .with_context(log)?;
         println!(
             "envoy, {protocol}: serving after {:.2} s",
             took.as_secs_f64()
@@ -358,32 +365,38 @@ impl Fixture {
         let (server, states) = self.all_synced("gate.members")?;
         println!("envoy, {protocol}: connected to {server}: {states:?}");
         for kind in ["CDS", "EDS", "LDS", "RDS"] {
-            ensure!(states.contains_key(kind), "{kind} is not in {states:?}");
+            ensure!(
+                states.contains_key(kind),
+                "{kind} is missing from {states:?}"
+            );
         }
 
         let changed = std::time::Instant::now();
         self.kubectl
             .apply(&virtual_service("web", "web.example", "web", "gate", 100))?;
         // One in four went there before: so many in a row do not.
-        eventually("all go to v2", TIMEOUT, || {
+        eventually("all requests go to v2", TIMEOUT, || {
             for _ in 0..20 {
                 ensure!(self.responding_version(&[])? == "v2");
             }
             Ok(())
         })?;
         println!(
-            "envoy, {protocol}: another route after {:.2} s, kubectl and all",
+            "envoy, {protocol}: route change applied after {:.2} s, including kubectl",
             changed.elapsed().as_secs_f64()
         );
         for _ in 0..50 {
-            ensure!(self.responding_version(&[])? == "v2", "some still go to v1");
+            ensure!(
+                self.responding_version(&[])? == "v2",
+                "some requests still go to v1"
+            );
         }
         if !lost.is_empty() {
             self.check_server_failover(&server)?;
         }
         self.kubectl
             .apply(&virtual_service("web", "web.example", "web", "gate", 25))?;
-        eventually("v1 is back", TIMEOUT, || {
+        eventually("v1 receives traffic again", TIMEOUT, || {
             let mut some = (0..20)
                 .map(|_| self.responding_version(&[]))
                 .collect::<Result<Vec<_>>>()?;
@@ -403,7 +416,7 @@ impl Fixture {
         };
         let [envoy, side] = ["members/sa/default", "sidecars/sa/side"]
             .map(|it| format!("spiffe://cluster.local/ns/{it}"));
-        eventually("mutual TLS in both directions", TIMEOUT, || {
+        eventually("mTLS works in both directions", TIMEOUT, || {
             let response = by("envoy")?;
             let mut lines = response.body.lines();
             let header = lines.find_map(|it| it.strip_prefix("x-forwarded-client-cert: "));
@@ -415,14 +428,18 @@ impl Fixture {
             }
             Ok(())
         })?;
-        eventually("Envoy is taken for nobody else", TIMEOUT, || {
-            let response = by("impostor")?;
-            ensure!(
-                response.status == 503 && response.body.contains("connection failure"),
-                "{response:?}"
-            );
-            Ok(())
-        })
+        eventually(
+            "a connection that expects another identity fails",
+            TIMEOUT,
+            || {
+                let response = by("impostor")?;
+                ensure!(
+                    response.status == 503 && response.body.contains("connection failure"),
+                    "{response:?}"
+                );
+                Ok(())
+            },
+        )
         .map(drop)
     }
 
@@ -436,11 +453,14 @@ impl Fixture {
         )?;
         for _ in 0..50 {
             self.responding_version(&[])
-                .context("while its server is gone")?;
+                .context("request failed while Envoy's server was down")?;
         }
         let (elsewhere, took) = eventually("Envoy connects to another server", TIMEOUT, || {
             let (elsewhere, states) = self.all_synced("gate.members")?;
-            ensure!(elsewhere != server, "still {server}: {states:?}");
+            ensure!(
+                elsewhere != server,
+                "still connected to {server}: {states:?}"
+            );
             Ok(elsewhere)
         })?;
         println!(
@@ -451,14 +471,18 @@ impl Fixture {
     }
 
     fn all_synced(&self, workload: &str) -> Result<(String, BTreeMap<String, String>)> {
-        let (found, _) = eventually("it has acknowledged everything", TIMEOUT, || {
-            let (server, states) = self.states(workload)?;
-            let synced = states
-                .values()
-                .all(|state| state == "SYNCED" || state == "NOT SENT");
-            ensure!(synced, "{states:?}");
-            Ok((server, states))
-        })?;
+        let (found, _) = eventually(
+            "the workload has acknowledged all configuration",
+            TIMEOUT,
+            || {
+                let (server, states) = self.states(workload)?;
+                let synced = states
+                    .values()
+                    .all(|state| state == "SYNCED" || state == "NOT SENT");
+                ensure!(synced, "{states:?}");
+                Ok((server, states))
+            },
+        )?;
         Ok(found)
     }
 
@@ -476,7 +500,7 @@ impl Fixture {
     fn check_split(&self, share: f64) -> Result<()> {
         for _ in 0..20 {
             let version = self.responding_version(&[("end-user", "jason")])?;
-            ensure!(version == "v2", "jason is answered by {version}");
+            ensure!(version == "v2", "jason was routed to {version}");
         }
         let mut second = 0;
         for _ in 0..SAMPLE_SIZE {
@@ -489,7 +513,7 @@ impl Fixture {
         let python = peers().join("grpc/bin/python");
         ensure!(
             python.exists(),
-            "scripts/peers.sh fetches {}",
+            "{} is missing; run scripts/peers.sh to download it",
             python.display()
         );
         let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/grpc_member.py");
@@ -504,7 +528,7 @@ impl Fixture {
         let kubeconfig = std::fs::read_to_string(self.kubectl.kubeconfig())?;
         let kubeconfig: Value = serde_yaml_ng::from_str(&kubeconfig)?;
         let encoded = kubeconfig["clusters"][0]["cluster"]["certificate-authority-data"].as_str();
-        let encoded = encoded.context("a CA")?;
+        let encoded = encoded.context("kubeconfig has no CA")?;
         let decoded = base64::Engine::decode(&base64::engine::general_purpose::STANDARD, encoded)?;
         std::fs::write(&ca, decoded)?;
         let bootstrap = self.trireme(&[
@@ -546,8 +570,8 @@ impl Fixture {
             );
             Ok(serde_json::from_slice(&output.stdout)?)
         };
-        let (_, took) = eventually("gRPC serves", TIMEOUT, || call(1, &[]))?;
-        println!("grpc: answered after {:.2} s", took.as_secs_f64());
+        let (_, took) = eventually("gRPC calls succeed", TIMEOUT, || call(1, &[]))?;
+        println!("grpc: first response after {:.2} s", took.as_secs_f64());
         let jason = call(20, &["end-user=jason"])?;
         ensure!(
             jason == BTreeMap::from([("v2".to_owned(), 20)]),
@@ -563,7 +587,7 @@ fn check_share(second: u32, share: f64) -> Result<()> {
     let found = f64::from(second) / f64::from(SAMPLE_SIZE);
     ensure!(
         (found - share).abs() < TOLERANCE,
-        "{second} of {SAMPLE_SIZE} go to v2 where {share} should"
+        "{second} of {SAMPLE_SIZE} requests went to v2, expected a share of {share}"
     );
     Ok(())
 }

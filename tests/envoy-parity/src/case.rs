@@ -158,7 +158,7 @@ impl Fixture {
             }
             ensure!(
                 begin.elapsed() < CHANGE_TIMEOUT,
-                "the change is not in force after {} s",
+                "timed out after {} s waiting for the configuration change to take effect",
                 CHANGE_TIMEOUT.as_secs()
             );
         }
@@ -362,16 +362,16 @@ pub fn compare(case: &Case, envoy: &Observation, own: &Observation) -> Result<()
         let limit = statistics::chi_squared_limit(degrees_of_freedom);
         ensure!(
             statistic <= limit,
-            "{name}: envoy {sample:?}, ours {other:?}: chi-squared {statistic:.1} over {limit:.1}"
+            "{name}: envoy {sample:?}, trireme {other:?}: chi-squared {statistic:.1} exceeds {limit:.1}"
         );
     }
     for (name, (time, tolerance)) in &envoy.times {
         let Some((other, _)) = own.times.get(name) else {
-            bail!("{name}: envoy {time:.0} ms, ours never");
+            bail!("{name}: envoy {time:.0} ms, trireme has no measurement");
         };
         ensure!(
             (time - other).abs() <= *tolerance,
-            "{name}: envoy {time:.0} ms, ours {other:.0} ms, more than {tolerance:.0} ms apart"
+            "{name}: envoy {time:.0} ms, trireme {other:.0} ms, more than {tolerance:.0} ms apart"
         );
     }
     expect(case, own)
@@ -385,7 +385,7 @@ pub fn expect(case: &Case, observation: &Observation) -> Result<()> {
         let limit = statistics::chi_squared_limit(degrees_of_freedom);
         ensure!(
             statistic <= limit,
-            "{name}: {sample:?} is not of {shares:?}: chi-squared {statistic:.1} over {limit:.1}"
+            "{name}: {sample:?} does not follow {shares:?}: chi-squared {statistic:.1} exceeds {limit:.1}"
         );
     }
     Ok(())
@@ -410,7 +410,7 @@ fn differ(path: &str, envoy: &Value, own: &Value, found: &mut Vec<String>) {
             }
         }
         _ if envoy == own => {}
-        _ => found.push(format!("{path}: envoy {envoy}, ours {own}")),
+        _ => found.push(format!("{path}: envoy {envoy}, trireme {own}")),
     }
 }
 

@@ -147,7 +147,7 @@ pub async fn send_bytes(to: SocketAddr, bytes: &[u8], head_only: bool) -> Result
     };
     let mut response = tokio::time::timeout(RESPONSE_TIMEOUT, exchange)
         .await
-        .context("no answer in time")??;
+        .context("timed out waiting for the response")??;
     response.duration = begin.elapsed();
     Ok(response)
 }
@@ -168,7 +168,7 @@ pub async fn receive(stream: &mut TcpStream, head_only: bool) -> Result<Response
             return Ok(response);
         };
         let status = head.line.split(' ').nth(1).unwrap_or_default();
-        response.status = status.parse().context("a status")?;
+        response.status = status.parse().context("invalid status code")?;
         if response.status == 100 {
             continue;
         }
@@ -193,13 +193,13 @@ pub async fn read_head(stream: &mut TcpStream, buffer: &mut Vec<u8>) -> Result<O
             break end;
         }
         if buffer.len() > MAX_HEAD_BYTES {
-            bail!("a head without an end");
+            bail!("the head exceeds the size limit");
         }
         if stream.read_buf(buffer).await? == 0 {
             if buffer.is_empty() {
                 return Ok(None);
             }
-            bail!("half a head");
+            bail!("the connection closed in the middle of a head");
         }
     };
     let text = String::from_utf8_lossy(&buffer[..end]).into_owned();
@@ -228,7 +228,7 @@ pub async fn read_body(
         loop {
             let line = take_line(stream, buffer).await?;
             let size = line.split(';').next().unwrap_or_default();
-            let size = usize::from_str_radix(size.trim(), 16).context("a chunk's size")?;
+            let size = usize::from_str_radix(size.trim(), 16).context("invalid chunk size")?;
             if size == 0 {
                 // Trailers, then an empty line.
                 while !take_line(stream, buffer).await?.is_empty() {}
@@ -240,7 +240,7 @@ pub async fn read_body(
         }
     }
     if let Some(length) = head.get("content-length") {
-        let length: usize = length.parse().context("a length")?;
+        let length: usize = length.parse().context("invalid Content-Length")?;
         fill(stream, buffer, length).await?;
         return Ok(buffer.drain(..length).collect());
     }
@@ -254,7 +254,7 @@ pub async fn read_body(
 async fn fill(stream: &mut TcpStream, buffer: &mut Vec<u8>, length: usize) -> Result<()> {
     while buffer.len() < length {
         if stream.read_buf(buffer).await? == 0 {
-            bail!("the connection ended within a body");
+            bail!("the connection closed in the middle of a body");
         }
     }
     Ok(())
@@ -268,7 +268,7 @@ async fn take_line(stream: &mut TcpStream, buffer: &mut Vec<u8>) -> Result<Strin
             return Ok(line);
         }
         if stream.read_buf(buffer).await? == 0 {
-            bail!("the connection ended within a chunk's line");
+            bail!("the connection closed in the middle of a chunk line");
         }
     }
 }

@@ -9,36 +9,35 @@ pub struct Difference {
 
 const DELIBERATE: &[Difference] = &[
     Difference {
-        case: "protocol/a folded header",
-        reason: "a line that continues a header is refused with 400 (RFC 9112, 5.2): proxies that read it differently \
-                 are how requests are smuggled; Envoy joins it",
+        case: "protocol/folded header",
+        reason: "obsolete line folding is rejected with 400 (RFC 9112, 5.2), because proxies that parse it differently \
+             enable request smuggling; Envoy unfolds it",
     },
     Difference {
-        case: "protocol/two hosts",
-        reason: "more than one Host is refused with 400 (RFC 9112, 3.2); Envoy joins them",
+        case: "protocol/duplicate Host",
+        reason: "multiple Host headers are rejected with 400 (RFC 9112, 3.2); Envoy joins them",
     },
     Difference {
         case: "protocol/HTTP/3.0",
-        reason: "a request line of another version is malformed: 400; Envoy answers 426",
+        reason: "a request line with an unknown HTTP version is rejected as malformed with 400; Envoy returns 426",
     },
     Difference {
-        case: "protocol/no version",
-        reason: "a request line without a version is malformed: 400; Envoy answers 426",
+        case: "protocol/missing version",
+        reason: "a request line without a version is rejected as malformed with 400; Envoy returns 426",
     },
     Difference {
-        case: "protocol/a query that is not escaped",
-        reason: "quotes and angle brackets, which a URI has in escaped form only, are sent on as browsers send them; Envoy \
-                 leaves them as they are",
+        case: "protocol/unescaped query",
+        reason: "quotes and angle brackets, which are invalid in a URI, are percent-encoded as browsers do; Envoy \
+             forwards them unchanged",
     },
     Difference {
-        case: "protocol/an upgrade that is not allowed",
-        reason: "a request to upgrade that has no body is complete, so that its connection goes on after the 403; \
-                 Envoy closes it",
+        case: "protocol/disallowed upgrade",
+        reason: "an upgrade request without a body is complete, so its connection stays open after the 403; Envoy closes it",
     },
     Difference {
-        case: "connections/a client that expects 100 of no route",
-        reason: "a request that its head decides is answered at once, and its body is not asked for (RFC 9110, 10.1.1); \
-                 Envoy says 100 first",
+        case: "connections/100-continue without a route",
+        reason: "a request that can be rejected from its head gets the final response immediately, without requesting \
+             its body (RFC 9110, 10.1.1); Envoy sends 100 first",
     },
 ];
 

@@ -62,7 +62,7 @@ impl Issuer {
         let rsa = Command::new("openssl")
             .args(["genpkey", "-algorithm", "RSA"])
             .output()
-            .context("running openssl")?;
+            .context("failed to run openssl")?;
         let rsa = PrivatePkcs8KeyDer::from_pem_slice(&rsa.stdout)?;
         let generate = |kind| rcgen::KeyPair::generate_for(kind).map(|key| key.serialize_der());
         let rejected = |error: ring::error::KeyRejected| anyhow!("{error}");
@@ -124,7 +124,7 @@ impl Issuer {
         );
         let signed = self
             .sign(algorithm, message.as_bytes())
-            .expect("a signature");
+            .expect("sign the token");
         format!("{message}.{signed}")
     }
 

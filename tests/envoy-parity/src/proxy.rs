@@ -50,7 +50,7 @@ pub fn envoy_binary() -> Result<PathBuf> {
     let binary = peers.join("envoy/bin/envoy");
     ensure!(
         binary.exists(),
-        "{} is missing; scripts/peers.sh fetches it",
+        "{} is missing; run scripts/peers.sh to download it",
         binary.display()
     );
     Ok(binary)
@@ -65,7 +65,7 @@ pub fn trireme_binary() -> Result<PathBuf> {
     let path = own
         .parent()
         .and_then(Path::parent)
-        .context("a test lies in target/PROFILE/deps")?
+        .context("the test binary should be in target/PROFILE/deps")?
         .join("trireme-proxy");
     ensure!(
         path.exists(),
@@ -119,7 +119,7 @@ impl Proxy {
             .stderr(log)
             .kill_on_drop(true)
             .spawn()
-            .with_context(|| format!("starting {side}"))?;
+            .with_context(|| format!("failed to start {side}"))?;
         let proxy = Proxy {
             side,
             admin,
@@ -160,7 +160,7 @@ impl Proxy {
                     let lines: Vec<&str> = log.lines().collect();
                     let end = lines[lines.len().saturating_sub(20)..].join("\n");
                     bail!(
-                        "{} does not listen at {listener}: {error}\n{end}",
+                        "timed out waiting for {} to listen on {listener}: {error}\n{end}",
                         self.side
                     );
                 }
@@ -177,7 +177,7 @@ impl Proxy {
         let response = client::send(self.admin, &request).await?;
         ensure!(
             response.status == 200,
-            "/stats answered {}",
+            "/stats returned {}",
             response.status
         );
         Ok(response
@@ -256,7 +256,7 @@ fn pack(kind: Kind, list: &[Value]) -> Result<Vec<Resource>> {
         Kind::Secret => ("envoy.extensions.transport_sockets.tls.v3.Secret", "name"),
     };
     let packed = list.iter().map(|json| {
-        let name = json[field].as_str().context("a resource has a name")?;
+        let name = json[field].as_str().context("the resource has no name")?;
         let packed = transcode::pack(full_name, json).with_context(|| name.to_owned())?;
         Ok(Resource::new(name, packed))
     });
@@ -286,7 +286,7 @@ async fn serve(at: SocketAddr, source: StaticSource, resources: &Resources) -> R
     let ended = closing.clone();
     let listener = TcpListener::bind(at)
         .await
-        .with_context(|| format!("listening at {at}"))?;
+        .with_context(|| format!("failed to listen on {at}"))?;
     let service = ads.into_service();
     tokio::spawn(async move {
         while let Some(Ok((stream, _))) = ended.run_until_cancelled(listener.accept()).await {

@@ -8,7 +8,7 @@ const NORMAL_QUANTILE: f64 = 3.719;
 /// The value that chi-squared with `freedom` degrees exceeds once in ten thousand (Wilson and Hilferty's
 /// approximation, Proceedings of the National Academy of Sciences 17, 1931).
 pub fn chi_squared_limit(freedom: usize) -> f64 {
-    #[expect(clippy::cast_precision_loss, reason = "a handful of classes")]
+    #[expect(clippy::cast_precision_loss, reason = "there are only a few classes")]
     let freedom = freedom.max(1) as f64;
     let spread = 2.0 / (9.0 * freedom);
     freedom * (1.0 - spread + NORMAL_QUANTILE * spread.sqrt()).powi(3)

@@ -118,7 +118,7 @@ pub async fn connect_as(
         }
     };
     config.alpn_protocols = protocols(alpn);
-    let name = ServerName::try_from(name.to_owned()).context("a name")?;
+    let name = ServerName::try_from(name.to_owned()).context("invalid server name")?;
     let stream = TcpStream::connect(to).await?;
     Ok(TlsConnector::from(Arc::new(config))
         .connect(name, stream)

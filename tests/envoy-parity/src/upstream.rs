@@ -57,7 +57,7 @@ impl Upstreams {
         for (number, at) in hosts.iter().enumerate() {
             let listener = TcpListener::bind(at)
                 .await
-                .with_context(|| format!("listening at {at}"))?;
+                .with_context(|| format!("failed to listen on {at}"))?;
             let upstreams = upstreams.clone();
             tokio::spawn(async move {
                 while let Ok((stream, _)) = listener.accept().await {

@@ -40,8 +40,8 @@ impl Outcome {
     fn verdict(&self) -> (usize, &'static str) {
         match (&self.result, differences::find(self.group, &self.name)) {
             (Ok(()), None) => (0, "same"),
-            (Ok(()), Some(_)) => (FAILED_COLUMN, "SAME, though listed as different"),
-            (Err(_), Some(_)) => (1, "different on purpose"),
+            (Ok(()), Some(_)) => (FAILED_COLUMN, "SAME, but listed as a known difference"),
+            (Err(_), Some(_)) => (1, "known difference"),
             (Err(_), None) => (FAILED_COLUMN, "DIFFERENT"),
         }
     }
@@ -57,7 +57,7 @@ impl Outcome {
             println!("      {error:#}");
         }
         if let Some(difference) = differences::find(self.group, &self.name) {
-            println!("      listed: {}", difference.reason);
+            println!("      reason: {}", difference.reason);
         }
     }
 }
@@ -73,7 +73,10 @@ fn proxy_matches_envoy() -> Result<()> {
         .iter()
         .filter(|case| ["tokens", "access"].contains(&case.group));
     let auth_cases = auth_cases.count();
-    ensure!(auth_cases >= MIN_AUTH_CASES, "only {auth_cases} verdicts");
+    ensure!(
+        auth_cases >= MIN_AUTH_CASES,
+        "only {auth_cases} JWT and RBAC cases"
+    );
     cases.retain(|case| full_name(case.group, &case.name).contains(&name_filter));
     let sides: &[&'static str] = if envoy_only {
         &["envoy"]
@@ -85,7 +88,7 @@ fn proxy_matches_envoy() -> Result<()> {
         .partition(|outcome| outcome.verdict().0 == FAILED_COLUMN);
     // What times and chance decide can go astray beside so many others, on a busy machine. What is wrong is so again.
     if !failed_once.is_empty() {
-        println!("\nonce more, with new proxies and nothing beside:");
+        println!("\nrerunning the failed cases on their own, with new proxies:");
         let mut cases = envoy_parity::cases::all();
         cases.retain(|case| {
             let same = |one: &&Outcome| (one.group, &one.name) == (case.group, &case.name);
@@ -204,11 +207,11 @@ async fn run(case: &Case, fixtures: Vec<Fixture>) -> Result<()> {
         let script = tokio::time::timeout(CASE_TIMEOUT, (case.script)(fixture));
         let observation = script
             .await
-            .with_context(|| format!("{side}: not within {} s", CASE_TIMEOUT.as_secs()))?
+            .with_context(|| format!("{side}: timed out after {} s", CASE_TIMEOUT.as_secs()))?
             .with_context(|| side.to_owned())?;
         observed.push(observation);
     }
-    case::expect(case, &observed[0]).context("envoy itself")?;
+    case::expect(case, &observed[0]).context("Envoy does not meet the case's own expectations")?;
     match observed.as_slice() {
         [envoy, own] => case::compare(case, envoy, own),
         _ => Ok(()),
@@ -228,17 +231,17 @@ fn report(outcomes: &[Outcome], elapsed: Duration) -> Result<()> {
     }
     println!(
         "\n{:<12} {:>6} {:>12} {:>8}",
-        "group", "same", "on purpose", "wrong"
+        "group", "same", "known diff", "failed"
     );
     for (group, [same, deliberate, failed]) in &groups {
         println!("{group:<12} {same:>6} {deliberate:>12} {failed:>8}");
     }
     println!(
-        "{} cases in {:.0} s, {} wrong",
+        "{} cases in {:.0} s, {} failed",
         outcomes.len(),
         elapsed.as_secs_f64(),
         failures.len()
     );
-    ensure!(failures.is_empty(), "wrong: {}", failures.join(", "));
+    ensure!(failures.is_empty(), "failed cases: {}", failures.join(", "));
     Ok(())
 }

@@ -4,7 +4,7 @@
 use std::sync::LazyLock;
 
 static NAME: LazyLock<String> = LazyLock::new(|| {
-    std::env::var("TRIREME_PROPERTY").expect("TRIREME_PROPERTY names one of tests/fuzz/properties")
+    std::env::var("TRIREME_PROPERTY").expect("TRIREME_PROPERTY must name a property in tests/fuzz/properties")
 });
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| trireme_fuzz::check(&NAME, bytes));

@@ -16,7 +16,7 @@ use trireme_model::kinds::CONFIG_MAP;
 /// What a configuration of kubectl has as Base64.
 fn pem(part: &Value, field: &str) -> Result<String> {
     let text = part[field].as_str();
-    let text = text.with_context(|| format!("the configuration has no {field}"))?;
+    let text = text.with_context(|| format!("kubeconfig has no {field} field"))?;
     Ok(String::from_utf8(STANDARD.decode(text)?)?)
 }
 
@@ -25,7 +25,7 @@ fn connect(config: &Value) -> Result<Client> {
     let user = &config["users"][0]["user"];
     let server = cluster["server"].as_str().unwrap_or_default();
     let server = server.strip_prefix("https://");
-    let server = server.context("the configuration has no server at https://")?;
+    let server = server.context("kubeconfig has no https:// server URL")?;
     let ca = pem(cluster, "certificate-authority-data")?;
     let certificate = pem(user, "client-certificate-data")?;
     let key = pem(user, "client-key-data")?;
@@ -62,7 +62,7 @@ async fn main() -> Result<()> {
             Some(status) => println!("refused: {}: {}", status.reason, status.message),
             None => bail!(error),
         },
-        Ok(_) => bail!("it was made twice"),
+        Ok(_) => bail!("creating a duplicate ConfigMap unexpectedly succeeded"),
     }
 
     let selector = "metadata.name=colours".to_owned();
@@ -72,7 +72,11 @@ async fn main() -> Result<()> {
         ..WatchOptions::default()
     };
     let mut watch = client.watch(CONFIG_MAP, &watch_options).await?;
-    match watch.next().await.context("the watch ended")?? {
+    match watch
+        .next()
+        .await
+        .context("watch closed before the first event")??
+    {
         WatchEvent::Added(object) => println!("watched: ADDED {}", object["metadata"]["name"]),
         other => bail!("{other:?}"),
     }

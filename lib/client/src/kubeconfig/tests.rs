@@ -64,7 +64,7 @@ users: [{{name: u, user: {{{user}}}}}]
 }
 
 fn failure<T>(result: Result<T, KubeconfigError>) -> String {
-    result.err().expect("an error").to_string()
+    result.err().expect("expected an error").to_string()
 }
 
 async fn authorization(access: &ClusterAccess) -> String {

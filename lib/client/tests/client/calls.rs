@@ -126,7 +126,7 @@ async fn errors_carry_kubernetes_statuses() {
     let error = client.remove_server(3).await.unwrap_err();
     assert_eq!(
         error.to_string(),
-        "remove server: s0:6443 answered Unimplemented: not here"
+        "remove server: s0:6443 returned Unimplemented: not here"
     );
 }
 
@@ -222,7 +222,7 @@ async fn write_with_lost_response_is_not_retried() {
     assert!(
         error
             .to_string()
-            .starts_with("create configmaps default/a: the answer of s0:6443 was lost")
+            .starts_with("create configmaps default/a: no response from s0:6443")
     );
     assert!(!error.is_transient());
     // It did happen, once; the caller can find that out from the other server.

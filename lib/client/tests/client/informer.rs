@@ -15,8 +15,8 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 async fn next(changes: &mut Receiver<Change>) -> Change {
     tokio::time::timeout(TEST_TIMEOUT, changes.recv())
         .await
-        .expect("a change in time")
-        .expect("a running informer")
+        .expect("timed out waiting for a change")
+        .expect("the informer should be running")
 }
 
 /// Takes changes until everything up to a version is delivered. Shows them as `+name@version` and
@@ -171,5 +171,5 @@ async fn informer_stops_when_receiver_is_dropped() {
     drop(changes);
     tokio::time::timeout(TEST_TIMEOUT, informer.finished())
         .await
-        .expect("the task ends");
+        .expect("the informer task should exit");
 }

@@ -245,7 +245,7 @@ fn omitted_field_is_pruned_unless_shared() {
     assert_eq!(
         live["data"],
         json!({"a": "1", "b": "2", "c": "3"}),
-        "b is two's as well"
+        "b is also owned by manager two"
     );
     let live = applied(
         kinds::CONFIG_MAP,

@@ -134,7 +134,7 @@ pub fn policy(text: &str) -> Result<Policy, Vec<FieldError>> {
     fields.map.remove("metadata");
     let rules = fields.list("rules");
     if rules.is_empty() {
-        let none = FieldError::required("rules", "a policy without rules notes nothing");
+        let none = FieldError::required("rules", "a policy must have at least one rule");
         fields.errors.push(none);
     }
     let mut policy = Policy {

@@ -17,7 +17,7 @@ fn evaluate<'a>(
     let result = program.evaluate(vec![(variable, value)], &Meter::new(MAX_COST));
     result.map_err(|error| match error {
         EvalError::Error(message) => message,
-        EvalError::CostLimitExceeded => "the expression costs too much".to_owned(),
+        EvalError::CostLimitExceeded => "the expression exceeded the cost limit".to_owned(),
     })
 }
 
@@ -35,7 +35,7 @@ fn check_rules(rules: &[Rule], variable: &str, value: &cel::Value<'_>) -> Result
 fn string_claim<'a>(claims: &'a Value, name: &str) -> Result<&'a str, String> {
     match claims.get(name) {
         Some(Value::String(text)) => Ok(text),
-        Some(_) => Err(format!("claim {name:?} is no text")),
+        Some(_) => Err(format!("claim {name:?} is not a string")),
         None => Err(format!("claim {name:?} is not present")),
     }
 }
@@ -58,9 +58,7 @@ impl Issuer {
         let claims_value = cel::Value::from_untyped_json(claims);
         for (claim, expected) in &self.required_claims {
             if string_claim(claims, claim)? != expected {
-                return Err(format!(
-                    "claim {claim:?} has another value than is required"
-                ));
+                return Err(format!("claim {claim:?} does not have the required value"));
             }
         }
         check_rules(&self.claim_rules, "claims", &claims_value)?;
@@ -92,7 +90,7 @@ impl Issuer {
         }
         let name = single(&self.username).map_err(|message| format!("username: {message}"))?;
         if name.is_empty() {
-            return Err("username: it is empty".to_owned());
+            return Err("username: must not be empty".to_owned());
         }
         let groups = match &self.groups {
             Source::Unset => Ok(Vec::new()),
@@ -129,7 +127,8 @@ impl Issuer {
             "username": user.name, "uid": user.uid, "groups": user.groups, "extra": extra,
         });
         let value = cel::Value::from_json(&user_info, &USER);
-        let value = value.map_err(|_| "the user cannot be looked at".to_owned())?;
+        let value = value
+            .map_err(|_| "failed to convert the user for the user validation rules".to_owned())?;
         check_rules(&self.user_rules, "user", &value)
     }
 }
@@ -143,7 +142,7 @@ fn groups(claim: Option<&Value>, prefix: &str) -> Result<Vec<String>, String> {
     };
     let texts = all.iter().map(|group| match group.as_str() {
         Some(group) => Ok(format!("{prefix}{group}")),
-        None => Err("the claim holds what is no text".to_owned()),
+        None => Err("the claim contains a value that is not a string".to_owned()),
     });
     texts.collect()
 }

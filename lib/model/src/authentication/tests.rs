@@ -52,7 +52,7 @@ fn read(text: &str) -> Configuration {
 
 fn validation_errors(text: &str) -> String {
     match Configuration::parse(text, CLUSTER_ISSUER) {
-        Ok(_) => panic!("nothing is wrong with {text}"),
+        Ok(_) => panic!("expected validation errors for {text}"),
         Err(invalid) => invalid.errors.join("\n"),
     }
 }

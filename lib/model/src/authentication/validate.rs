@@ -137,7 +137,7 @@ fn issuer(jwt: Jwt, cluster_issuer: &str, path: &str, errors: &mut Errors) -> Is
         errors.push(FieldError::invalid(path, "<omitted>", detail));
     }
     if !issuer.egress_selector_type.is_empty() {
-        let detail = "servers here have one way out, which needs no selector";
+        let detail = "egress selectors are not supported; remove this field";
         errors.push(FieldError::forbidden(at("egressSelectorType"), detail));
     }
     let path = |field: &str| format!("{path}.{field}");
@@ -333,7 +333,10 @@ fn source(mapping: Mapping, field: &str, path: &str, errors: &mut Errors) -> Sou
             }
             if !has_prefix && prefix.is_some() {
                 let path = format!("{path}.prefix");
-                errors.push(FieldError::forbidden(path, "a uid has no prefix"));
+                errors.push(FieldError::forbidden(
+                    path,
+                    "a prefix is not supported for uid",
+                ));
             }
             return Source::Claim {
                 name: claim,

@@ -54,7 +54,7 @@ pub(crate) fn check_label(text: &str) -> Result<(), String> {
     match named.is_some() || ATTRIBUTES.contains(&text) {
         true => Ok(()),
         false => Err(format!(
-            "must be a text in quotes, request.headers['NAME'], response.headers['NAME'], or one of {}",
+            "must be a quoted string, request.headers['NAME'], response.headers['NAME'], or one of {}",
             ATTRIBUTES.join(", ")
         )),
     }
@@ -63,8 +63,9 @@ pub(crate) fn check_label(text: &str) -> Result<(), String> {
 /// A comparison in a Telemetry access log filter is not supported.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{0:?} is not understood: compare response.code with a number, or request.method, request.host, \
-     request.url_path or request.headers['NAME'] with a text, and join comparisons by && and ||, without brackets"
+    "{0:?} is not supported: compare response.code with a number, or request.method, request.host, \
+     request.url_path or request.headers['NAME'] with a string, and join comparisons with && and ||, without \
+     parentheses"
 )]
 pub struct UnsupportedFilter(String);
 

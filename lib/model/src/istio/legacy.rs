@@ -87,7 +87,7 @@ fn take(map: &mut Map<String, Value>, field: &str) -> Option<Value> {
 
 fn warn(warnings: &mut Vec<String>, path: &str, old: &str, new: &str) {
     warnings.push(format!(
-        "{path}.{old}: an old spelling; write {path}.{new} instead"
+        "{path}.{old}: deprecated; use {path}.{new} instead"
     ));
 }
 
@@ -169,7 +169,7 @@ fn percentage(owner: &mut Map<String, Value>, path: &str, field: &str, warnings:
         && value.is_number()
     {
         warnings.push(format!(
-            "{path}.{field}: a plain number is an old spelling; write {path}.{field}: {{value: {value}}} instead"
+            "{path}.{field}: a plain number is deprecated; use {path}.{field}: {{value: {value}}} instead"
         ));
         *value = json!({"value": value.take()});
     }
@@ -249,7 +249,7 @@ fn policy_parts(policy: &mut Value, path: &str, warnings: &mut Vec<String>) {
         .is_some_and(|simple| simple == "LEAST_CONN")
     {
         warnings.push(format!(
-            "{path}.simple: LEAST_CONN is an old spelling; write LEAST_REQUEST instead"
+            "{path}.simple: LEAST_CONN is deprecated; use LEAST_REQUEST instead"
         ));
         balancer.insert("simple".to_owned(), json!("LEAST_REQUEST"));
     }

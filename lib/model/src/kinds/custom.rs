@@ -25,7 +25,7 @@ const STANDARD_FINALIZERS: [&str; 3] = ["orphan", "foregroundDeletion", "kuberne
 
 /// Why a definition defines nothing. It names the definition and the field.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("definition {definition:?}: {field}: {why}")]
+#[error("CRD {definition:?}: {field}: {why}")]
 pub struct InvalidCrd {
     pub definition: String,
     pub field: String,
@@ -389,11 +389,11 @@ mod tests {
         };
         assert_eq!(
             error_message(|spec| spec["scope"] = json!("Everywhere")),
-            "definition \"crontabs.example.com\": spec.scope: \"Everywhere\" is not one of Cluster, Namespaced"
+            "CRD \"crontabs.example.com\": spec.scope: \"Everywhere\" is not one of Cluster, Namespaced"
         );
         assert_eq!(
             error_message(|spec| spec["versions"][1]["storage"] = json!(false)),
-            "definition \"crontabs.example.com\": spec.versions: must have exactly one version marked as storage version"
+            "CRD \"crontabs.example.com\": spec.versions: must have exactly one version marked as storage version"
         );
     }
 

@@ -8,42 +8,42 @@ const UNSUPPORTED: &[(&str, &str, &str)] = &[
     (
         "resource.k8s.io",
         "devicetaintrules",
-        "drivers taint their devices themselves, in their ResourceSlices",
+        "drivers set device taints in their ResourceSlices instead",
     ),
     (
         "storagemigration.k8s.io",
         "",
-        "nothing has to be migrated: objects are brought to today's form whenever they are read",
+        "no migration is needed: objects are converted to the current version when they are read",
     ),
     (
         "internal.apiserver.k8s.io",
         "",
-        "servers agree by themselves on the form in which they keep objects; see trireme status",
+        "servers negotiate the storage format automatically; see trireme status",
     ),
     (
         "coordination.k8s.io",
         "leasecandidates",
-        "the servers elect their leader by themselves, and other programs theirs by Leases",
+        "servers elect their leader with Raft, and other components use Leases",
     ),
     (
         "policy",
         "podsecuritypolicies",
-        "what pods may ask for follows from their namespace's labels pod-security.kubernetes.io/enforce, warn and audit",
+        "use Pod Security Admission: the namespace labels pod-security.kubernetes.io/enforce, warn and audit",
     ),
     (
         "gateway.networking.k8s.io",
         "tcproutes",
-        "Istio's Gateway with a VirtualService leads plain connections into the cluster",
+        "use an Istio Gateway with a VirtualService to route TCP connections into the cluster",
     ),
     (
         "custom.metrics.k8s.io",
         "",
-        "an adapter has to be installed, which registers itself by an APIService",
+        "install a metrics adapter that registers an APIService for this group",
     ),
     (
         "external.metrics.k8s.io",
         "",
-        "an adapter has to be installed, which registers itself by an APIService",
+        "install a metrics adapter that registers an APIService for this group",
     ),
 ];
 
@@ -87,7 +87,10 @@ mod tests {
             let plural = words.next().unwrap_or_default();
             let Some(kind) = kinds.find(group, version, plural) else {
                 let alternative = alternative_for(&kinds, group, version, plural);
-                assert!(alternative.is_some(), "{plural} of {group}/{version}");
+                assert!(
+                    alternative.is_some(),
+                    "{plural} in {group}/{version} is not served and has no alternative"
+                );
                 continue;
             };
             served += 1;
@@ -122,7 +125,10 @@ mod tests {
         assert_eq!(hint("example.com", "v1", "tabs"), None);
         for (group, plural, _) in UNSUPPORTED {
             let is_served = kinds.find(group, "", plural).is_some();
-            assert!(!is_served, "{plural} of {group} are served");
+            assert!(
+                !is_served,
+                "{plural} in {group} is listed as unsupported but is served"
+            );
         }
     }
 }

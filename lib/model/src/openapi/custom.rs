@@ -55,7 +55,7 @@ fn add_common(schema: &mut Value) {
     for (name, description) in [
         (
             "apiVersion",
-            "APIVersion defines the group and version of the form that this object is in.",
+            "APIVersion defines the versioned schema of this representation of an object.",
         ),
         ("kind", "The kind of the object."),
     ] {
@@ -63,7 +63,7 @@ fn add_common(schema: &mut Value) {
         properties.insert(name.to_owned(), field);
     }
     let metadata = json!({"$ref": format!("{V2_PREFIX}{META}ObjectMeta"),
-        "description": "Standard object's metadata: its name, and what else every object has."});
+        "description": "Standard object's metadata."});
     properties.insert("metadata".to_owned(), metadata);
 }
 

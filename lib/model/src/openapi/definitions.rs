@@ -104,7 +104,7 @@ fn from_type_table(kinds: &Kinds, each: &Type) -> Value {
         for (name, description) in [
             (
                 "apiVersion",
-                "APIVersion defines the group and version of the form that this object is in.",
+                "APIVersion defines the versioned schema of this representation of an object.",
             ),
             ("kind", "The kind of the object."),
         ] {
@@ -147,12 +147,12 @@ fn from_type_table(kinds: &Kinds, each: &Type) -> Value {
 /// What is said of fields that nobody describes: parts of every object, and what only a version had that is gone.
 fn fallback_description(field: &str) -> &'static str {
     match field {
-        "metadata" => "Name, labels and whatever else every object has.",
-        "spec" => "What is wanted.",
-        "status" => "What there is.",
-        "backend" => "Who answers what no rule is for.",
-        "serviceName" => "The Service that answers.",
-        "servicePort" => "The Service's port, by its number or its name.",
+        "metadata" => "Standard object's metadata.",
+        "spec" => "The desired state of the object.",
+        "status" => "The observed state of the object.",
+        "backend" => "The default backend for requests that match no rule.",
+        "serviceName" => "The name of the referenced Service.",
+        "servicePort" => "The port of the referenced Service, by number or name.",
         _ => "",
     }
 }

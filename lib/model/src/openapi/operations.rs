@@ -25,22 +25,22 @@ type Parameter = (&'static str, &'static str, &'static str);
 const DRY_RUN: Parameter = (
     "dryRun",
     "string",
-    "With 'All', nothing is stored, and the answer is what would be.",
+    "If 'All', the request is processed but nothing is persisted.",
 );
 const FIELD_MANAGER: Parameter = (
     "fieldManager",
     "string",
-    "A name for who or what makes the change.",
+    "Name of the actor that makes the change.",
 );
 const FIELD_VALIDATION: Parameter = (
     "fieldValidation",
     "string",
-    "What to do about unknown and repeated fields: Ignore, Warn or Strict.",
+    "How to handle unknown and duplicate fields: Ignore, Warn or Strict.",
 );
 const FORCE: Parameter = (
     "force",
     "boolean",
-    "Take over fields that other managers own (apply patches only).",
+    "Take ownership of conflicting fields from other field managers (server-side apply only).",
 );
 const WRITE: [Parameter; 3] = [DRY_RUN, FIELD_MANAGER, FIELD_VALIDATION];
 const PATCH: [Parameter; 4] = [DRY_RUN, FIELD_MANAGER, FIELD_VALIDATION, FORCE];
@@ -49,7 +49,7 @@ const DELETE: [Parameter; 4] = [
     (
         "gracePeriodSeconds",
         "integer",
-        "How long the object may take to end.",
+        "Seconds that the object is given to terminate before it is deleted.",
     ),
     (
         "orphanDependents",
@@ -59,48 +59,56 @@ const DELETE: [Parameter; 4] = [
     (
         "propagationPolicy",
         "string",
-        "What happens to dependents: Orphan, Background or Foreground.",
+        "How dependents are garbage collected: Orphan, Background or Foreground.",
     ),
 ];
 const LIST: [Parameter; 10] = [
     (
         "allowWatchBookmarks",
         "boolean",
-        "Ask for bookmark events while watching.",
+        "Request BOOKMARK events in a watch.",
     ),
     (
         "continue",
         "string",
-        "Where the previous page ended, as its answer said.",
+        "The continue token returned with the previous page.",
     ),
     (
         "fieldSelector",
         "string",
-        "Restrict the list by the objects' fields.",
+        "A selector to restrict the list of returned objects by their fields.",
     ),
     (
         "labelSelector",
         "string",
-        "Restrict the list by the objects' labels.",
+        "A selector to restrict the list of returned objects by their labels.",
     ),
-    ("limit", "integer", "Most objects in one answer."),
+    (
+        "limit",
+        "integer",
+        "Maximum number of objects to return in one response.",
+    ),
     (
         "resourceVersion",
         "string",
-        "How new the answer has to be, or where a watch starts.",
+        "Constrains the resource version that a list is served from, or sets where a watch starts.",
     ),
     (
         "resourceVersionMatch",
         "string",
-        "How resourceVersion is to be understood.",
+        "How resourceVersion is applied: Exact or NotOlderThan.",
     ),
     (
         "sendInitialEvents",
         "boolean",
-        "Start a watch with the present objects.",
+        "Begin a watch with synthetic events for the existing objects.",
     ),
-    ("timeoutSeconds", "integer", "How long the call may take."),
-    ("watch", "boolean", "Follow changes instead of listing."),
+    (
+        "timeoutSeconds",
+        "integer",
+        "Timeout for the call, in seconds.",
+    ),
+    ("watch", "boolean", "Watch for changes instead of listing."),
 ];
 
 /// One operation of a path.

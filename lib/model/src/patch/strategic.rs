@@ -166,7 +166,7 @@ fn merge_items(
     for item in patch {
         let Value::Object(item) = item else {
             return Err(rejected(&format!(
-                "a list merged by {key:?} holds something that is not a map: {item}"
+                "item of a list with merge key {key:?} is not a map: {item}"
             )));
         };
         match item.get(DIRECTIVE) {

@@ -88,7 +88,7 @@ fn decode_field(
                 .entry(field.name)
                 .or_insert_with(|| Value::Array(Vec::new()));
             let Value::Array(list) = list else {
-                return Err(with_field_name("protobuf: field given twice".to_owned()));
+                return Err(with_field_name("protobuf: duplicate field".to_owned()));
             };
             // Numbers may come packed.
             if let (Raw::Bytes(mut bytes), Shape::Int32 | Shape::Int64 | Shape::Bool) =

@@ -62,7 +62,7 @@ fn put_field(out: &mut Vec<u8>, field: &Field, value: &Value) -> Result<(), Stri
             wire::put_bytes(out, field.number, &entry);
             Ok(())
         }),
-        _ => Err("not a list or map".to_owned()),
+        _ => Err("expected a list or map".to_owned()),
     }
 }
 

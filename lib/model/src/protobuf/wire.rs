@@ -25,7 +25,7 @@ impl<'a> Raw<'a> {
         match self {
             Raw::Bytes(bytes) => Ok(bytes),
             other => Err(format!(
-                "protobuf: wrong wire type for a message or text: {}",
+                "protobuf: wrong wire type for a message or string: {}",
                 other.wire_type()
             )),
         }
@@ -35,7 +35,7 @@ impl<'a> Raw<'a> {
         let bytes = self.bytes()?;
         std::str::from_utf8(bytes)
             .map(str::to_owned)
-            .map_err(|error| format!("protobuf: a text is not UTF-8: {error}"))
+            .map_err(|error| format!("protobuf: string is not valid UTF-8: {error}"))
     }
 
     pub fn varint(self) -> Result<u64, String> {

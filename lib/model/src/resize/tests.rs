@@ -64,7 +64,7 @@ fn unsupported_changes_are_rejected() {
     let (_, errors) = resized(|pod| container(pod, json!({"requests": same, "limits": same})));
     assert_eq!(
         errors, [""; 0],
-        "the sidecar and the other one keep the class"
+        "the init containers keep the QoS class unchanged"
     );
     let (_, errors) = resized(|pod| {
         container(
@@ -111,7 +111,7 @@ fn qos_class_cannot_change() {
     let class = errors
         .iter()
         .find(|error| error.field == "spec")
-        .expect("a fault");
+        .expect("a validation error on spec");
     assert_eq!(
         class.body(),
         "Invalid value: \"Burstable\": Pod QOS Class may not change as a result of resizing"

@@ -103,7 +103,7 @@ fn apply(
                 given.filter(|(field, _)| !["apiVersion", "kind"].contains(&field.as_str()));
             if given.next().is_some() {
                 diagnostics.warnings.push(format!(
-                    "{path} is ignored: {name} has nothing here that could be set"
+                    "{path} is ignored: {name} has no configurable arguments in Trireme"
                 ));
             }
         }
@@ -235,7 +235,7 @@ fn spread(scheduler: &mut Scheduler, args: &Value, path: &str, errors: &mut Erro
             for (index, constraint) in items(constraints).iter().enumerate() {
                 if !constraint["labelSelector"].is_null() {
                     let field = format!("{path}[{index}].labelSelector");
-                    let detail = "each pod gets that of its own kind";
+                    let detail = "must not be set: the selector is derived for each pod";
                     errors.push(FieldError::forbidden(field, detail));
                 }
             }
@@ -244,7 +244,7 @@ fn spread(scheduler: &mut Scheduler, args: &Value, path: &str, errors: &mut Erro
             scheduler.spread = Some(spec.topology_spread_constraints.unwrap_or_default());
         }
         given @ ("" | "System") => {
-            let detail = "must be \"List\" where there are defaultConstraints";
+            let detail = "must be \"List\" when defaultConstraints is set";
             errors.push(FieldError::invalid(field, given, detail));
         }
         other => errors.push(FieldError::not_supported(field, other, &["List", "System"])),

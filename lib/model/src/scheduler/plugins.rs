@@ -154,7 +154,7 @@ fn check(point: &str, set: &Value, path: &str, diagnostics: &mut Diagnostics) {
         match role(name) {
             None => errors.push(FieldError::not_supported(field, name, &supported)),
             Some(role) if !role.implements(point) => {
-                let detail = format!("has no part in {point}");
+                let detail = format!("does not implement the {point} extension point");
                 errors.push(FieldError::invalid(field, name, detail));
             }
             Some(_) if !seen.insert(name) => errors.push(FieldError::duplicate(field, name)),
@@ -171,7 +171,7 @@ fn check(point: &str, set: &Value, path: &str, diagnostics: &mut Diagnostics) {
             _ if name == "*" || UNIMPLEMENTED.contains(&name) => {}
             None => errors.push(FieldError::not_supported(field, name, &supported)),
             Some(Role::Required) => {
-                let detail = "the scheduler cannot do without it";
+                let detail = "this plugin is required and cannot be disabled";
                 errors.push(FieldError::invalid(field, name, detail));
             }
             Some(_) => {}
@@ -179,7 +179,7 @@ fn check(point: &str, set: &Value, path: &str, diagnostics: &mut Diagnostics) {
     }
     if !disabled.is_empty() && !POINTS.contains(&point) {
         diagnostics.warnings.push(format!(
-            "{path}.disabled is ignored: a plugin goes by what is said of {}",
+            "{path}.disabled is ignored: plugins can only be disabled at these extension points: {}",
             POINTS.join(", ")
         ));
     }

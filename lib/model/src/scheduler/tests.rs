@@ -136,11 +136,14 @@ fn unsupported_settings_are_rejected() {
     let required_plugin =
         errors("profiles: [{plugins: {bind: {disabled: [{name: DefaultBinder}]}}}]");
     assert!(
-        required_plugin[0].ends_with("the scheduler cannot do without it"),
+        required_plugin[0].ends_with("this plugin is required and cannot be disabled"),
         "{required_plugin:?}"
     );
     let part = errors("profiles: [{plugins: {score: {enabled: [{name: NodePorts}]}}}]");
-    assert!(part[0].ends_with("has no part in score"), "{part:?}");
+    assert!(
+        part[0].ends_with("does not implement the score extension point"),
+        "{part:?}"
+    );
     let field = errors("profiles: [{plugin: {}}]");
     assert!(
         field[0].ends_with("unknown field \"profiles[0].plugin\""),

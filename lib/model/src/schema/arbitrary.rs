@@ -91,7 +91,9 @@ impl Generator {
 }
 
 fn object(kind: &Kind, seed: u64) -> Value {
-    let root = tree().index(&kind.openapi_name()).expect("a type");
+    let root = tree()
+        .index(&kind.openapi_name())
+        .expect("the kind has a schema");
     let mut generator = Generator {
         state: seed,
         left: MAX_FIELDS,
@@ -136,7 +138,7 @@ fn objects_pass_the_schema_check_and_round_trip_through_protobuf() {
         let warnings = check(kind, &mut checked, FieldValidation::Strict);
         assert_eq!(warnings, Ok(Vec::new()), "{kind:?}, seed {seed}");
         assert_eq!(checked, generated, "{kind:?}, seed {seed}");
-        let bytes = protobuf::encode(&generated).expect("a form in protobuf");
+        let bytes = protobuf::encode(&generated).expect("the object encodes as protobuf");
         let read = protobuf::decode(&bytes);
         assert_eq!(read, Ok(generated), "{kind:?}, seed {seed}");
     });

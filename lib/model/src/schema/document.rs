@@ -23,7 +23,8 @@ fn decoded(bytes: &[u8]) -> Result<Cow<'_, str>, Status> {
             .collect();
         String::from_utf16(&units).map(Cow::Owned)
     };
-    let invalid = |what: &str| parse_error(what, &"the text is cut off, or in another encoding");
+    let invalid =
+        |what: &str| parse_error(what, &"the input is truncated or uses another encoding");
     match bytes {
         [0xff, 0xfe, ..] | [0xfe, 0xff, ..] if bytes.len() % 2 == 1 => Err(invalid("not UTF-16")),
         [0xff, 0xfe, ..] => units(u16::from_le_bytes).map_err(|_| invalid("not UTF-16")),
@@ -170,7 +171,7 @@ impl<'de> Visitor<'de> for Node<'_> {
     fn visit_f64<E: Error>(self, value: f64) -> Result<Value, E> {
         Number::from_f64(value)
             .map(Value::Number)
-            .ok_or_else(|| E::custom("a number that JSON cannot hold"))
+            .ok_or_else(|| E::custom("number cannot be represented in JSON"))
     }
     fn visit_str<E>(self, value: &str) -> Result<Value, E> {
         Ok(value.into())

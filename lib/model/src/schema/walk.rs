@@ -336,7 +336,7 @@ mod tests {
         status
             .message
             .strip_prefix(&prefix)
-            .expect("the usual prefix")
+            .expect("the message has the standard prefix")
             .to_owned()
     }
 

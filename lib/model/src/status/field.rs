@@ -33,7 +33,7 @@ impl FieldErrorKind {
         }
     }
 
-    fn words(self) -> &'static str {
+    fn description(self) -> &'static str {
         match self {
             FieldErrorKind::Required => "Required value",
             FieldErrorKind::Invalid | FieldErrorKind::TypeInvalid => "Invalid value",
@@ -148,7 +148,7 @@ impl FieldError {
 
     /// The message without the field: `Invalid value: "A": a lowercase RFC 1123 label must ...`.
     pub fn body(&self) -> String {
-        let mut body = self.kind.words().to_owned();
+        let mut body = self.kind.description().to_owned();
         if self.kind.shows_value() && !self.value_omitted {
             body.push_str(": ");
             // serde_json quotes strings as Go's %q does for everything an object normally holds.

@@ -178,7 +178,7 @@ mod tests {
                 let families: Vec<&str> = families.collect();
                 format!("{} {}", text(spec, "ipFamilyPolicy"), families.join(" "))
             }
-            Ok(false) => "no sense".to_owned(),
+            Ok(false) => "invalid".to_owned(),
             Err(errors) => errors[0].to_string(),
         }
     }
@@ -239,7 +239,7 @@ mod tests {
             "{several}"
         );
         let twice = json!({"ipFamilies": ["IPv4", "IPv4"], "ipFamilyPolicy": "PreferDualStack"});
-        assert_eq!(outcome(twice, None, BOTH), "no sense");
+        assert_eq!(outcome(twice, None, BOTH), "invalid");
     }
 
     fn dual(policy: &str) -> Value {

@@ -55,10 +55,7 @@ impl Column<'static> {
 
     pub const NAME: Self = Column {
         format: "name",
-        ..Column::text(
-            "Name",
-            "Unique name of the object, within its namespace where it has one.",
-        )
+        ..Column::text("Name", "Name of the object, unique within its namespace.")
     };
     pub const AGE: Self = Column::text("Age", "Time since the server created the object.");
     /// As custom resources have it.
@@ -69,9 +66,12 @@ impl Column<'static> {
     /// As kinds without columns of their own have it.
     pub const CREATED_AT: Self = Column {
         cell_type: "date",
-        ..Column::text("Created At", "When the server created the object.")
+        ..Column::text("Created At", "Time at which the server created the object.")
     };
     pub const CONTAINERS: Self = Column::wide("Containers", "Names of the template's containers.");
     pub const IMAGES: Self = Column::wide("Images", "Images of the template's containers.");
-    pub const SELECTOR: Self = Column::wide("Selector", "Labels of the pods that count.");
+    pub const SELECTOR: Self = Column::wide(
+        "Selector",
+        "Label selector for the pods that the object manages.",
+    );
 }

@@ -135,7 +135,7 @@ fn stored_depth_limit_is_ratcheted() {
         400,
         "limit of 120 levels",
     );
-    complexity::check_stored_depth(&deep(3), Some(&deep(3))).expect("as it was");
+    complexity::check_stored_depth(&deep(3), Some(&deep(3))).expect("the depth is unchanged");
     assert_rejected(
         complexity::check_stored_depth(&deep(4), Some(&deep(3))),
         400,

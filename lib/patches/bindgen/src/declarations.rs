@@ -175,10 +175,7 @@ impl<'a> Parser<'a> {
             return Ok(());
         }
         self.next += 1;
-        Err(format!(
-            "{}, where {expected:?} should be",
-            self.unexpected()
-        ))
+        Err(format!("{}, expected {expected:?}", self.unexpected()))
     }
 
     fn identifier(&mut self) -> ParseResult<&'a str> {
@@ -194,8 +191,8 @@ impl<'a> Parser<'a> {
     /// About what was read last.
     fn unexpected(&self) -> String {
         match self.tokens.get(self.next.saturating_sub(1)) {
-            Some(token) => format!("line {}: {:?} is not understood", token.line, token.text),
-            None => "it ends in the middle of a declaration".to_owned(),
+            Some(token) => format!("line {}: {:?} is not supported", token.line, token.text),
+            None => "the header ends in the middle of a declaration".to_owned(),
         }
     }
 }

@@ -59,7 +59,7 @@ impl Builder {
 
 /// Why there are no declarations.
 #[derive(Clone, Debug)]
-pub struct BindgenError(#[allow(dead_code, reason = "is read by whoever prints it")] String);
+pub struct BindgenError(#[allow(dead_code, reason = "only read through Debug")] String);
 
 /// The declarations, as Rust.
 pub struct Bindings(String);

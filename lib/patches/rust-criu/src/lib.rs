@@ -15,7 +15,7 @@ pub struct CriuError;
 
 impl std::fmt::Display for CriuError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("this program is built without checkpoints of containers")
+        f.write_str("this binary was built without container checkpoint support")
     }
 }
 

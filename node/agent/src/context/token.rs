@@ -135,7 +135,7 @@ impl Tokens {
             .pointer("/status/token")
             .and_then(|token| token.as_str())
             .filter(|token| !token.is_empty())
-            .ok_or_else(|| "failed to fetch token: the API answered none".to_owned())?
+            .ok_or_else(|| "failed to fetch token: the response contains no token".to_owned())?
             .to_owned();
         let expires_at = response
             .pointer("/status/expirationTimestamp")

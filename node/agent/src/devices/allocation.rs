@@ -78,7 +78,7 @@ impl ContainerEdits {
                         name,
                         kept,
                         value,
-                        "two device plugins contradict each other"
+                        "two device plugins set conflicting values; keeping the first"
                     );
                 }
             }

@@ -45,10 +45,12 @@ struct Mounted {
 
 fn read(file: &Path) -> Result<Value, String> {
     if file.metadata().is_ok_and(|it| it.len() > FILE_MAX_BYTES) {
-        return Err(format!("it has more than {FILE_MAX_BYTES} bytes"));
+        return Err(format!("the file exceeds {FILE_MAX_BYTES} bytes"));
     }
     let bytes = std::fs::read(file).map_err(|error| error.to_string())?;
-    let (_, document) = schema::parse_documents(&bytes).pop().ok_or("it is empty")?;
+    let (_, document) = schema::parse_documents(&bytes)
+        .pop()
+        .ok_or("the file is empty")?;
     Ok(document.map_err(|status| status.message)?.0)
 }
 
@@ -92,11 +94,11 @@ pub(crate) fn resolve(
         });
         let (path, content, device) = found.next().ok_or_else(|| {
             let spec_dirs = DIRECTORIES.join(" or ");
-            format!("unresolvable CDI device {name}: no file in {spec_dirs} has it{unread}")
+            format!("unresolvable CDI device {name}: not defined by any spec file in {spec_dirs}{unread}")
         })?;
-        let failed = |cause| format!("CDI device {name} of {}: {cause}", path.display());
+        let failed = |cause| format!("CDI device {name} in {}: {cause}", path.display());
         if let Some((other, ..)) = found.next().filter(|it| it.0.parent() == path.parent()) {
-            return Err(failed(format!("{} has it, too", other.display())));
+            return Err(failed(format!("also defined in {}", other.display())));
         }
         // What the file says for all of its devices comes once.
         for owner in used
@@ -117,9 +119,9 @@ fn apply_edits(resolved: &mut ContainerEdits, edits: &Value, data: &Path) -> Res
     let edits = edits.unwrap_or_default();
     let non_empty = |text: Option<String>| text.filter(|it| !it.is_empty());
     for variable in edits.env.unwrap_or_default() {
-        let (name, value) = variable
-            .split_once('=')
-            .ok_or_else(|| format!("{variable:?} is not NAME=value"))?;
+        let (name, value) = variable.split_once('=').ok_or_else(|| {
+            format!("environment variable {variable:?} is not in NAME=value format")
+        })?;
         resolved
             .environment
             .insert(name.to_owned(), value.to_owned());
@@ -138,7 +140,7 @@ fn apply_edits(resolved: &mut ContainerEdits, edits: &Value, data: &Path) -> Res
     for mount in edits.mounts.unwrap_or_default() {
         if let Some(other) = non_empty(mount.r#type).filter(|it| it != "bind" && it != "none") {
             return Err(format!(
-                "a mount of type {other:?}, and this node makes bind mounts alone"
+                "unsupported mount type {other:?}: only bind mounts are supported"
             ));
         }
         let has = |option: &str| mount.options.iter().flatten().any(|it| it == option);
@@ -162,7 +164,7 @@ fn apply_edits(resolved: &mut ContainerEdits, edits: &Value, data: &Path) -> Res
     for hook in edits.hooks.unwrap_or_default() {
         if !Hook::STEPS.contains(&hook.hook_name.as_str()) {
             return Err(format!(
-                "a hook for {:?}, and this node runs those for {}",
+                "unsupported hook {:?}: supported hooks are {}",
                 hook.hook_name,
                 Hook::STEPS.join(", ")
             ));
@@ -219,7 +221,7 @@ devices:
         );
         assert!(of(&["cached"]).unwrap_err().contains("intelRdt"));
         write(1, "again.yaml", CARDS);
-        assert!(of(&["a"]).unwrap_err().contains("has it, too"));
+        assert!(of(&["a"]).unwrap_err().contains("also defined in"));
         write(0, "newer.yaml", &CARDS.replace("=all", "=driver"));
         assert_eq!(of(&["a"]).unwrap().environment["FROM"], "driver");
     }

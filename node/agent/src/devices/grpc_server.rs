@@ -56,7 +56,7 @@ async fn read(io: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<Frame>> {
     let [a, b, c, kind, flags, stream @ ..] = head;
     let length = u32::from_be_bytes([0, a, b, c]) as usize;
     if length > PAYLOAD_MAX_BYTES {
-        return Err(protocol_error("a frame is longer than was agreed"));
+        return Err(protocol_error("frame exceeds the maximum frame size"));
     }
     let mut payload = vec![0; length];
     io.read_exact(&mut payload).await?;
@@ -158,10 +158,10 @@ fn message(data: &[u8]) -> Result<Vec<u8>, String> {
         [0, a, b, c, d, rest @ ..] => {
             let length = u32::from_be_bytes([*a, *b, *c, *d]) as usize;
             let message = rest.get(..length);
-            Ok(message.ok_or("a message is cut off")?.to_vec())
+            Ok(message.ok_or("truncated gRPC message")?.to_vec())
         }
-        [1, ..] => Err("compressed messages are not understood here".to_owned()),
-        _ => Err("a call without a message".to_owned()),
+        [1, ..] => Err("compressed messages are not supported".to_owned()),
+        _ => Err("the request contains no message".to_owned()),
     }
 }
 
@@ -176,7 +176,7 @@ where
     let mut preface = [0; PREFACE.len()];
     io.read_exact(&mut preface).await?;
     if preface != *PREFACE {
-        return Err(protocol_error("this is no HTTP/2"));
+        return Err(protocol_error("invalid HTTP/2 connection preface"));
     }
     let mut out = Vec::new();
     put(&mut out, SETTINGS, 0, 0, &[]);
@@ -201,7 +201,7 @@ where
                 if let Some(data) = calls.get_mut(&stream) {
                     data.extend_from_slice(unpadded(&frame)?);
                     if data.len() > MESSAGE_MAX_BYTES {
-                        return Err(protocol_error("a message is too long"));
+                        return Err(protocol_error("gRPC message is too large"));
                     }
                 }
                 if all > 0 {
@@ -241,9 +241,9 @@ fn unpadded(frame: &Frame) -> io::Result<&[u8]> {
     }
     let (fill, data) = payload
         .split_first()
-        .ok_or_else(|| protocol_error("no padding"))?;
+        .ok_or_else(|| protocol_error("padded frame has no pad length"))?;
     let end = data.len().checked_sub(usize::from(*fill));
-    let end = end.ok_or_else(|| protocol_error("more padding than data"))?;
+    let end = end.ok_or_else(|| protocol_error("padding exceeds the frame length"))?;
     Ok(&data[..end])
 }
 

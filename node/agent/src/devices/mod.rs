@@ -303,7 +303,7 @@ impl Devices {
     fn save_resources(&self, state: &State) {
         let resources: Vec<&String> = state.ledger.resources().collect();
         if let Err(error) = checkpoint::write_json(&resources_checkpoint(&self.data), &resources) {
-            tracing::warn!(%error, "the resources of device plugins were not noted");
+            tracing::warn!(%error, "failed to checkpoint the device plugin resources");
         }
     }
 
@@ -312,7 +312,7 @@ impl Devices {
         let mut state = self.state();
         if !state.plugins.contains_key(resource) && state.plugins.len() >= MAX_RESOURCES {
             return Err(format!(
-                "this node has devices of {MAX_RESOURCES} resources, which is the most it takes"
+                "this node already has the maximum of {MAX_RESOURCES} device plugin resources"
             ));
         }
         state.registrations += 1;

@@ -85,7 +85,7 @@ impl Plugin {
             Ok(Err(error)) => return Err(failed(error_chain(&error))),
             Err(_) => {
                 let seconds = timeouts.connect.as_secs_f32();
-                return Err(failed(format!("no connection within {seconds} s")));
+                return Err(failed(format!("timed out after {seconds} s")));
             }
         };
         let mut plugin = Plugin {
@@ -113,7 +113,7 @@ impl Plugin {
             Ok(Ok(response)) => Ok(response.into_inner()),
             Ok(Err(status)) => Err(format_status(&status)),
             Err(_) => Err(format!(
-                "device plugin of {} not answering {method} within {} s",
+                "device plugin for {} did not respond to {method} within {} s",
                 self.resource,
                 limit.as_secs_f32()
             )),
@@ -207,7 +207,7 @@ impl DeviceStream {
     pub async fn next(&mut self) -> Result<BTreeMap<String, bool>, String> {
         let list = match self.0.message().await {
             Ok(Some(list)) => list,
-            Ok(None) => return Err("it has ended the list".to_owned()),
+            Ok(None) => return Err("the plugin closed the ListAndWatch stream".to_owned()),
             Err(status) => return Err(format_status(&status)),
         };
         let devices = list.devices.into_iter();

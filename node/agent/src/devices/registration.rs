@@ -65,7 +65,7 @@ pub(crate) async fn serve(manager: Arc<DeviceManager>, shutdown: CancellationTok
     let (directory, listener) = match listen(&path) {
         Ok(listening) => listening,
         Err(error) => {
-            tracing::error!(path = %path.display(), %error, "device plugins cannot register");
+            tracing::error!(path = %path.display(), %error, "failed to listen on the registration socket; device plugins cannot register");
             return;
         }
     };
@@ -84,13 +84,16 @@ pub(crate) async fn serve(manager: Arc<DeviceManager>, shutdown: CancellationTok
         let mut stream = match accepted {
             Ok((stream, _)) => stream,
             Err(error) => {
-                tracing::warn!(%error, "a device plugin could not be heard");
+                tracing::warn!(%error, "failed to accept a device plugin connection");
                 tokio::time::sleep(ACCEPT_BACKOFF).await;
                 continue;
             }
         };
         let Ok(permit) = slots.clone().try_acquire_owned() else {
-            tracing::warn!(limit = MAX_CONNECTIONS, "too many device plugins at once");
+            tracing::warn!(
+                limit = MAX_CONNECTIONS,
+                "too many device plugin connections; rejecting one"
+            );
             continue;
         };
         let shared = registrar.clone();
@@ -99,7 +102,7 @@ pub(crate) async fn serve(manager: Arc<DeviceManager>, shutdown: CancellationTok
             tokio::select! {
                 served = grpc_server::serve(&mut stream, register) => {
                     if let Err(error) = served {
-                        tracing::debug!(%error, "a device plugin's connection ended early");
+                        tracing::debug!(%error, "device plugin connection failed");
                     }
                 }
                 () = shared.shutdown.cancelled() => {}
@@ -116,11 +119,11 @@ async fn register(registrar: Arc<Registrar>, message: Vec<u8>) -> Result<Vec<u8>
     let resource = request.resource_name.clone();
     match connect_plugin(registrar, request).await {
         Ok(()) => {
-            tracing::info!(resource, "a device plugin has registered");
+            tracing::info!(resource, "device plugin registered");
             Ok(Empty {}.encode_to_vec())
         }
         Err(cause) => {
-            tracing::warn!(resource, cause, "a device plugin could not register");
+            tracing::warn!(resource, cause, "failed to register a device plugin");
             Err(cause)
         }
     }
@@ -161,7 +164,7 @@ fn validate_registration(version: &str, resource: &str, endpoint: &str) -> Resul
     match is_inside {
         true => Ok(()),
         false => Err(format!(
-            "the endpoint {endpoint:?} is no socket below the directory that {SOCKET} lies in"
+            "the endpoint {endpoint:?} must be a relative path inside the directory that contains {SOCKET}"
         )),
     }
 }
@@ -186,7 +189,7 @@ async fn watch_devices(manager: &DeviceManager, resource: &str, plugin: &Plugin,
         .devices
         .disconnect(resource, number, trireme_client::now())
     {
-        tracing::warn!(resource, reason, "a device plugin is away");
+        tracing::warn!(resource, reason, "device plugin disconnected");
         notify_change(manager, resource).await;
     }
 }

@@ -216,11 +216,11 @@ async fn allocates_restores_and_releases_devices() {
             ("a".to_owned(), Health::Healthy),
             ("d".to_owned(), Health::Healthy)
         ]),
-        "what the init container had is left to the next; the rest is as the plugin likes it"
+        "the init container's device is reused, and the other one is the plugin's preference"
     );
     assert!(
         !health["app"].contains_key("example.com/other"),
-        "no plugin has any"
+        "no plugin provides this resource"
     );
     assert_eq!(
         fake.calls(),
@@ -249,7 +249,11 @@ async fn allocates_restores_and_releases_devices() {
     devices.update_devices(DONGLE, number, four());
     let again = devices.allocate(&requesting_pod, &directory).await;
     assert_eq!(again.as_ref(), Ok(&health));
-    assert_eq!(fake.calls(), Vec::<String>::new(), "nothing is given twice");
+    assert_eq!(
+        fake.calls(),
+        Vec::<String>::new(),
+        "Allocate must not be called again"
+    );
     let other = PodDirectory::new(data, "q");
     let rejected = devices.allocate(&pod("q", &[("app", 3)]), &other).await;
     assert_eq!(
@@ -273,7 +277,7 @@ async fn failed_allocation_reports_cause_and_releases_devices() {
         (
             Behavior::Hangs,
             SHORT_CALL_TIMEOUT,
-            "device plugin of example.com/dongle not answering Allocate within 0.05 s",
+            "device plugin for example.com/dongle did not respond to Allocate within 0.05 s",
         ),
     ] {
         let data = tempfile::tempdir().unwrap();
@@ -286,7 +290,10 @@ async fn failed_allocation_reports_cause_and_releases_devices() {
         let directory = PodDirectory::new(data.path(), "p");
         let rejected = devices.allocate(&pod("p", &[("app", 1)]), &directory).await;
         assert_eq!(rejected.unwrap_err(), expected);
-        assert!(devices.health("p").is_empty(), "others may have it");
+        assert!(
+            devices.health("p").is_empty(),
+            "the device must be released"
+        );
     }
 }
 
@@ -306,10 +313,13 @@ async fn newest_plugin_wins_and_expires_after_grace_period() {
     let new = devices.register(DONGLE, plugin).unwrap();
     assert!(
         !devices.update_devices(DONGLE, old, BTreeMap::new()),
-        "nobody asks it"
+        "a list from the replaced plugin must be ignored"
     );
     assert!(devices.update_devices(DONGLE, new, listed));
-    assert!(!devices.disconnect(DONGLE, old, NOW), "nobody misses it");
+    assert!(
+        !devices.disconnect(DONGLE, old, NOW),
+        "a disconnect of the replaced plugin must be ignored"
+    );
     assert_eq!(devices.device_counts(NOW).all[DONGLE], (3, 1));
     assert!(devices.disconnect(DONGLE, new, NOW));
     assert_eq!(devices.device_counts(NOW).all[DONGLE], (3, 0));

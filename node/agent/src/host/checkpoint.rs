@@ -184,7 +184,7 @@ pub(crate) fn read_json<T: DeserializeOwned>(path: &Path) -> Option<T> {
 
 fn ok_or_warn<T>(path: &Path, read: serde_json::Result<T>) -> Option<T> {
     let warn = |error: &serde_json::Error| {
-        tracing::warn!(path = %path.display(), %error, "an unreadable state file is ignored");
+        tracing::warn!(path = %path.display(), %error, "ignoring an unreadable checkpoint file");
     };
     read.inspect_err(warn).ok()
 }

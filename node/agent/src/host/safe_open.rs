@@ -23,7 +23,7 @@ pub(crate) fn open(root: &Path, path: &str) -> io::Result<File> {
     let kind = found.metadata()?.file_type();
     match kind.is_file() || kind.is_dir() {
         true => File::open(path_of(&found)),
-        false => Err(io::Error::other("it is no plain file")),
+        false => Err(io::Error::other("not a regular file or directory")),
     }
 }
 

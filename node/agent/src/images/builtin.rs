@@ -132,7 +132,7 @@ mod tests {
         assert_eq!(read.entrypoint, ["/usr/local/bin/trireme-proxy"]);
         assert_ne!(
             own.layer, standalone.layer,
-            "another program, another layer"
+            "a different binary must produce a different layer"
         );
     }
 

@@ -33,7 +33,7 @@ fn no_such_builtin(image: &str, available: &[Image]) -> String {
         .collect();
     names.sort_unstable();
     format!(
-        "{image:?} does not exist: images of {} come with the node, which has {}",
+        "{image:?} does not exist: {} images are built in, and this node has {}",
         BUILTIN_PREFIX.trim_end_matches('/'),
         names.join(", ")
     )
@@ -119,7 +119,11 @@ impl Images {
         match (present, policy) {
             // Images that come with the binary have no registry to ask.
             (Some(present), "Always") if !builtin => {
-                tracing::debug!(image, id = present.id, "present, asking its registry anew");
+                tracing::debug!(
+                    image,
+                    id = present.id,
+                    "image is present; checking the registry because the pull policy is Always"
+                );
             }
             (Some(present), _) => {
                 return ImageOutcome::Present {
@@ -176,7 +180,7 @@ impl Images {
             Ok(Err(error)) => failed(error.reason(), error.to_string()),
             Err(_) => failed(
                 "ErrImagePull",
-                format!("pulling took longer than {} s", PULL_TIMEOUT.as_secs()),
+                format!("image pull timed out after {} s", PULL_TIMEOUT.as_secs()),
             ),
         }
     }
@@ -224,7 +228,7 @@ pub(crate) async fn pull_secrets(
                 tracing::warn!(
                     secret = secret.name,
                     error,
-                    "a pull secret could not be read"
+                    "failed to read an image pull secret"
                 );
                 problems.push(secret.name.clone());
                 continue;
@@ -240,7 +244,7 @@ pub(crate) async fn pull_secrets(
             continue;
         };
         if let Err(error) = added {
-            tracing::warn!(secret = secret.name, %error, "a pull secret is malformed");
+            tracing::warn!(secret = secret.name, %error, "failed to parse an image pull secret");
             problems.push(secret.name.clone());
         }
     }
@@ -272,8 +276,8 @@ mod tests {
         ];
         assert_eq!(
             no_such_builtin("trireme.local/nosuch", &available),
-            "\"trireme.local/nosuch\" does not exist: images of trireme.local come with the node, \
-             which has trireme.local/hello:latest, trireme.local/proxy:latest"
+            "\"trireme.local/nosuch\" does not exist: trireme.local images are built in, and this node has \
+             trireme.local/hello:latest, trireme.local/proxy:latest"
         );
     }
 

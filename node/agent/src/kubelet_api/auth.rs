@@ -70,7 +70,7 @@ impl TokenAuthorizer {
         };
         let subresources = required_subresources(path);
         let (Some(first), true) = (subresources.first(), method == Method::GET) else {
-            let why = "Forbidden: this is for the cluster's servers alone";
+            let why = "Forbidden: this endpoint requires an API server or administrator client certificate";
             return Err(text(StatusCode::FORBIDDEN, why));
         };
         let key = (token.to_owned(), *first);
@@ -81,7 +81,8 @@ impl TokenAuthorizer {
                 let decision = decide(context, token, subresources)
                     .await
                     .map_err(|error| {
-                        let message = format!("asking the API who this is: {error}");
+                        let message =
+                            format!("failed to review the token with the API server: {error}");
                         status_error(StatusCode::INTERNAL_SERVER_ERROR, "InternalError", message)
                     })?;
                 let mut cache = self.cache();

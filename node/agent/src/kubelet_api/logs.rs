@@ -197,7 +197,7 @@ fn start_reader(
         let reading = read(&path, options, follow, &name, attempt, &sender);
         tokio::select! {
             result = reading => if let Err(error) = result {
-                tracing::debug!(path = %path.display(), %error, "a log could not be read to its end");
+                tracing::debug!(path = %path.display(), %error, "failed to read a container log");
             },
             () = stop.cancelled() => {}
         }

@@ -57,8 +57,8 @@ impl Page {
     }
 }
 
-const CPU: &str = "Processor time used, in core-seconds.";
-const MEMORY: &str = "Memory in use that cannot be dropped, in bytes.";
+const CPU: &str = "Cumulative CPU time consumed, in core-seconds.";
+const MEMORY: &str = "Current working set, in bytes.";
 
 /// Every container, with the kubelet's labels.
 fn containers(measured: &UsageSnapshot) -> impl Iterator<Item = (Labels, &ContainerUsage)> {
@@ -89,13 +89,13 @@ pub(crate) fn agent(measured: &UsageSnapshot) -> String {
     for (name, help, labels, value) in [
         (
             "kubelet_running_pods",
-            "Pods that run.",
+            "Number of running pods.",
             Labels::new(),
             measured.pods.len(),
         ),
         (
             "kubelet_running_containers",
-            "Containers by their state.",
+            "Number of containers by state.",
             labels(&[("container_state", "running")]),
             containers,
         ),
@@ -119,7 +119,7 @@ pub(crate) fn resource(measured: &UsageSnapshot) -> String {
     page.family(
         "container_start_time_seconds",
         MetricType::Gauge,
-        "When the container began, in seconds since 1970.",
+        "Start time of the container since the Unix epoch, in seconds.",
         containers(measured).map(|(labels, it)| (labels, it.started.as_millisecond() as f64 / 1e3)),
     );
     if let Some(load) = &measured.node {
@@ -153,7 +153,7 @@ pub(crate) fn resource(measured: &UsageSnapshot) -> String {
     );
     // The second name is the older one.
     for name in ["resource_scrape_error", "scrape_error"] {
-        let help = "1 where something that runs could not be read.";
+        let help = "1 if there was an error while getting container metrics, 0 otherwise.";
         let value = f64::from(u8::from(measured.incomplete));
         page.family(name, MetricType::Gauge, help, [(Labels::new(), value)]);
     }
@@ -212,7 +212,7 @@ pub(crate) fn cadvisor(measured: &UsageSnapshot, cores: usize) -> String {
         page.family(
             "machine_memory_bytes",
             MetricType::Gauge,
-            "Memory of the machine.",
+            "Amount of memory installed on the machine.",
             size,
         );
     }
@@ -220,7 +220,7 @@ pub(crate) fn cadvisor(measured: &UsageSnapshot, cores: usize) -> String {
     page.family(
         "machine_cpu_cores",
         MetricType::Gauge,
-        "Processors of the machine.",
+        "Number of logical CPU cores.",
         size,
     );
     for pod in &measured.pods {
@@ -239,7 +239,7 @@ pub(crate) fn cadvisor(measured: &UsageSnapshot, cores: usize) -> String {
     page.family(
         "container_cpu_usage_seconds_total",
         MetricType::Counter,
-        "Processor time used, in core-seconds.",
+        "Cumulative CPU time consumed, in core-seconds.",
         rows.iter()
             .map(|(row, stats)| (row.labels(&[("cpu", "total")]), seconds(stats.cpu_usage_ns))),
     );
@@ -247,17 +247,17 @@ pub(crate) fn cadvisor(measured: &UsageSnapshot, cores: usize) -> String {
     let memory: [(&str, &str, Bytes); 3] = [
         (
             "container_memory_working_set_bytes",
-            "Memory in use that cannot be dropped.",
+            "Current working set, in bytes.",
             |stats| stats.memory_working_set_bytes,
         ),
         (
             "container_memory_rss",
-            "Memory that is no file's.",
+            "Size of RSS (anonymous memory), in bytes.",
             |stats| stats.memory_rss_bytes,
         ),
         (
             "container_memory_usage_bytes",
-            "Memory in use, files included.",
+            "Current memory usage including the page cache, in bytes.",
             |stats| stats.memory_usage_bytes,
         ),
     ];
@@ -297,7 +297,7 @@ pub(crate) fn cadvisor(measured: &UsageSnapshot, cores: usize) -> String {
         page.family(
             name,
             MetricType::Counter,
-            "Traffic of a pod, seen from there.",
+            "Cumulative network traffic, as seen from inside the pod.",
             samples,
         );
     }

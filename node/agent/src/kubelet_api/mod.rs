@@ -132,7 +132,7 @@ pub(crate) async fn serve(
         let stream = match accepted {
             Ok((stream, _)) => stream,
             Err(error) => {
-                tracing::warn!(%error, "a connection could not be accepted");
+                tracing::warn!(%error, "failed to accept a kubelet API connection");
                 tokio::time::sleep(ACCEPT_BACKOFF).await;
                 continue;
             }
@@ -140,7 +140,7 @@ pub(crate) async fn serve(
         let Ok(permit) = slots.clone().try_acquire_owned() else {
             tracing::warn!(
                 limit = MAX_CONNECTIONS,
-                "too many connections, one is refused"
+                "too many kubelet API connections; rejecting one"
             );
             continue;
         };
@@ -163,7 +163,7 @@ async fn connection(server: Arc<Server>, acceptor: TlsAcceptor, stream: TcpStrea
     let stream = match tokio::time::timeout(HEADER_TIMEOUT, acceptor.accept(stream)).await {
         Ok(Ok(stream)) => stream,
         Ok(Err(error)) => {
-            tracing::debug!(%error, "a TLS handshake failed");
+            tracing::debug!(%error, "kubelet API TLS handshake failed");
             return;
         }
         Err(_) => return,
@@ -188,7 +188,7 @@ async fn connection(server: Arc<Server>, acceptor: TlsAcceptor, stream: TcpStrea
         .with_upgrades()
         .await;
     if let Err(error) = served {
-        tracing::debug!(%error, "a connection ended early");
+        tracing::debug!(%error, "kubelet API connection failed");
     }
 }
 
@@ -205,7 +205,7 @@ async fn handle_request(
     if has_certificate && !allowed {
         return text(
             StatusCode::FORBIDDEN,
-            "Forbidden: this client certificate may not ask nodes",
+            "Forbidden: this client certificate is not authorized for the kubelet API",
         );
     }
     if !allowed {

@@ -21,7 +21,8 @@ const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'.').remove(b'-').remove(b'
 pub(super) fn serve(root: &Path, path: &str, query: Option<&str>) -> Response<Body> {
     let mut params = form_urlencoded::parse(query.unwrap_or_default().as_bytes());
     if params.any(|(name, _)| name == "query") {
-        let message = "this node does not search logs: ask for a file by its path, logs/NAME";
+        let message =
+            "log queries are not supported on this node; request a file by its path, logs/NAME";
         return text(StatusCode::BAD_REQUEST, message);
     }
     let path = percent_decode_str(path).decode_utf8_lossy();

@@ -294,7 +294,7 @@ pub(crate) async fn tunnel<B>(
     let Some(address) = snapshot.runtime.ip.as_deref().filter(|ip| !ip.is_empty()) else {
         return text(
             StatusCode::SERVICE_UNAVAILABLE,
-            format!("pod {pod:?} has no address yet"),
+            format!("pod {pod:?} has no IP address yet"),
         );
     };
     match TcpStream::connect((address, port)).await {

@@ -33,14 +33,14 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
                 for chain in updated {
                     tracing::info!(
                         chain,
-                        "the host's firewall drops what it does not know: it was told of pods"
+                        "added rules for pod traffic to a host firewall chain that drops by default"
                     );
                 }
             }
             // Once, not every time.
             Ok(Err(error)) if !failed => {
                 failed = true;
-                tracing::error!(%error, "the host's firewall may keep pods from the network");
+                tracing::error!(%error, "failed to update the host firewall; it may block pod traffic");
             }
             _ => {}
         }

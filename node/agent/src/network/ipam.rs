@@ -47,7 +47,7 @@ impl NodeNetwork {
         let range = self.pod_cidr().await;
         let ipv6 = *self.ipv6.borrow();
         let Some(range) = range else {
-            let range = ipv6.ok_or("the node has no pod range")?.pods;
+            let range = ipv6.ok_or("the node has no pod CIDR")?.pods;
             let mut pool = lock(&self.ipv6_pool);
             let taken = self.pool_of(&mut pool, range)?.allocate(uid);
             return Ok(taken.map_err(|error| error.to_string())?.into());
@@ -120,13 +120,13 @@ pub(crate) async fn watch_pod_cidrs(
                         .ipv4_pod_cidr
                         .send_if_modified(|range| range.replace(cidr) != Some(cidr));
                     if new && let Err(error) = checkpoint::write_json(&file, &text) {
-                        tracing::warn!(%error, "the node's pod range was not kept");
+                        tracing::warn!(%error, "failed to checkpoint the node's pod CIDR");
                     }
                 }
-                Err(error) => tracing::warn!(text, %error, "the node's pod range cannot be read"),
+                Err(error) => tracing::warn!(text, %error, "failed to parse the node's pod CIDR"),
             }
         }
-        let problem = (!network.has_pod_cidrs()).then_some("the node has no pod address range yet");
+        let problem = (!network.has_pod_cidrs()).then_some("the node has no pod CIDR yet");
         network.set_network_problem("network", problem.map(str::to_owned));
         tokio::select! {
             changed = node.changed() => if changed.is_err() { return },

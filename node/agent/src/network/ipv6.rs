@@ -55,7 +55,7 @@ pub(crate) async fn update_from_node(network: &NodeNetwork, node: &Node) {
         return;
     };
     let Some(ipv6) = Ipv6Cidrs::read(&text) else {
-        tracing::warn!(text, "the node's ranges of IPv6 cannot be read");
+        tracing::warn!(text, "failed to parse the node's IPv6 CIDRs");
         return;
     };
     let current = *network.ipv6.borrow();
@@ -63,9 +63,9 @@ pub(crate) async fn update_from_node(network: &NodeNetwork, node: &Node) {
         return;
     }
     if let Err(error) = checkpoint::write_json(&network.context.config.data.join(FILE), &text) {
-        tracing::warn!(%error, "the node's ranges of IPv6 were not kept");
+        tracing::warn!(%error, "failed to checkpoint the node's IPv6 CIDRs");
     }
-    tracing::info!(pods = %ipv6.pods, "new pods have IPv6");
+    tracing::info!(pods = %ipv6.pods, "IPv6 is enabled for new pods");
     network.ipv6.send_replace(Some(ipv6));
     // Its own address belongs into its status from now on.
     network.context.node_changed.notify_one();
@@ -79,7 +79,10 @@ async fn enable_forwarding() -> bool {
         Ok(Err(error)) => error.to_string(),
         Err(error) => error.to_string(),
     };
-    tracing::error!(error, "this node's pods get no IPv6");
+    tracing::error!(
+        error,
+        "failed to enable IPv6 forwarding; pods on this node get no IPv6 address"
+    );
     false
 }
 

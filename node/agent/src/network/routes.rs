@@ -110,17 +110,17 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
             }
             Ok(Ok(report)) => {
                 for (node, cause) in &report.failed {
-                    tracing::warn!(node, cause, "no route to a node's pods");
+                    tracing::warn!(node, cause, "failed to add a route to a node's pod CIDR");
                 }
                 RETRY_INTERVAL
             }
             Ok(Err(error)) => {
-                tracing::error!(%error, "routes could not be written");
+                tracing::error!(%error, "failed to sync routes");
                 network.set_network_problem("routes", Some(error.to_string()));
                 RETRY_INTERVAL
             }
             Err(error) => {
-                tracing::error!(%error, "writing routes failed");
+                tracing::error!(%error, "the route sync task failed");
                 RETRY_INTERVAL
             }
         };

@@ -125,7 +125,7 @@ async fn reclaim(manager: &Arc<EvictionManager>, mut shortage: Shortage) -> bool
         .map(|((_, snapshot), usage)| (&*snapshot.allocated, usage))
         .collect();
     let Some((index, outcome)) = eviction::select_victim(&shortage, &pods) else {
-        tracing::warn!(%shortage, "the node is short, and no pod can be made to go");
+        tracing::warn!(%shortage, "node is under resource pressure, but no pod is eligible for eviction");
         return false;
     };
     let (handle, snapshot) = &candidates[index];
@@ -238,16 +238,16 @@ mod tests {
 
     #[test]
     fn counts_hard_links_once_and_ignores_symlinks() {
-        let directory = tempfile::tempdir().expect("a directory");
+        let directory = tempfile::tempdir().expect("create a temporary directory");
         let nested = directory.path().join("a/b");
         std::fs::create_dir_all(&nested).expect("directories");
         let bytes = || DiskUsage::default().bytes(directory.path());
         let empty = bytes();
-        std::fs::write(nested.join("file"), vec![1; 1 << 20]).expect("a file");
+        std::fs::write(nested.join("file"), vec![1; 1 << 20]).expect("write a file");
         let one = bytes();
         assert!(one >= empty + (1 << 20), "{empty} {one}");
-        std::fs::hard_link(nested.join("file"), nested.join("again")).expect("a link");
-        std::os::unix::fs::symlink("/", nested.join("out")).expect("a link");
+        std::fs::hard_link(nested.join("file"), nested.join("again")).expect("create a hard link");
+        std::os::unix::fs::symlink("/", nested.join("out")).expect("create a symlink");
         assert!(bytes() < one + (1 << 19));
         assert_eq!(DiskUsage::default().bytes(&nested.join("none")), 0);
     }

@@ -96,11 +96,11 @@ pub(crate) async fn remove_unused_images(gc: &ImageGc) -> Option<u64> {
     let (names, layers) = in_use(gc);
     match gc.images.collect(&names, &layers).await {
         Ok(freed) => {
-            tracing::info!(freed_bytes = freed, "unused images were removed");
+            tracing::info!(freed_bytes = freed, "removed unused images");
             Some(freed)
         }
         Err(error) => {
-            tracing::warn!(error, "unused images could not be removed");
+            tracing::warn!(error, "failed to remove unused images");
             None
         }
     }

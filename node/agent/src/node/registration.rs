@@ -253,7 +253,7 @@ fn labels(reporter: &StatusReporter, machine: &Machine) -> Value {
         } else {
             tracing::warn!(
                 key,
-                "a node may not give itself this label: `kubectl label node` does it"
+                "ignoring a label that a node may not set on itself; set it with `kubectl label node`"
             );
         }
     }
@@ -304,7 +304,7 @@ async fn register(reporter: &StatusReporter, machine: &Machine) -> Value {
                     Ok(node) => Ok(node),
                     // The labels may be protected; the status below is not.
                     Err(error) if error.is_forbidden() => {
-                        tracing::warn!(%error, "the node's labels were not updated");
+                        tracing::warn!(%error, "failed to update the node's labels");
                         Ok(node)
                     }
                     Err(error) => Err(error),
@@ -338,7 +338,7 @@ async fn register(reporter: &StatusReporter, machine: &Machine) -> Value {
         match result {
             Ok(node) => return node,
             Err(error) => {
-                tracing::warn!(node = name, %error, "the node could not be registered, trying again");
+                tracing::warn!(node = name, %error, "failed to register the node; retrying");
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
         }
@@ -436,7 +436,7 @@ pub(crate) async fn run_status_updates(reporter: Arc<StatusReporter>, shutdown: 
                     continue;
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "the node's status was not written");
+                    tracing::warn!(%error, "failed to update the node status");
                     tokio::select! {
                         () = tokio::time::sleep(RETRY_INTERVAL) => continue,
                         () = shutdown.cancelled() => return,
@@ -483,7 +483,7 @@ pub(crate) async fn run_lease_renewal(context: Arc<NodeContext>, shutdown: Cance
         }
         let renewing = hedged(|| renew_lease(&context), || context.client.fail_over());
         if let Some(Err(error)) = shutdown.run_until_cancelled(renewing).await {
-            tracing::warn!(%error, "the node's lease was not renewed");
+            tracing::warn!(%error, "failed to renew the node Lease");
         }
     }
 }
@@ -586,7 +586,7 @@ pub(crate) async fn watch_node(
                         context.node_changed.notify_one();
                     }
                 }
-                Err(error) => tracing::warn!(%error, "this node's own object cannot be read"),
+                Err(error) => tracing::warn!(%error, "failed to parse this node's Node object"),
             },
             // The status task makes it anew.
             Some(Change::Delete(_)) => {
@@ -626,7 +626,8 @@ mod tests {
     fn extended_resource_capacity_becomes_allocatable() {
         let node = |capacity: Value, allocatable: Value| {
             let status = json!({"capacity": capacity, "allocatable": allocatable});
-            Node::read(json!({"metadata": {"name": "n"}, "status": status})).expect("a node")
+            Node::read(json!({"metadata": {"name": "n"}, "status": status}))
+                .expect("parse the node")
         };
         let given = json!({"cpu": "2", "example.com/dongle": "4"});
         let missing = extended_resources(&node(given.clone(), json!({"cpu": "1"})));

@@ -62,10 +62,7 @@ impl Worker {
         for (key, status) in &found {
             if !current.contains(key) {
                 if is_live(status) {
-                    tracing::warn!(
-                        id = status.id,
-                        "a container that nobody asked for is removed"
-                    );
+                    tracing::warn!(id = status.id, "removing an unexpected running container");
                 }
                 self.remove_instance(&key.0, key.1);
             }
@@ -106,7 +103,7 @@ impl Worker {
             _ if any_live => {
                 tracing::error!(
                     uid = self.uid,
-                    "the pod's namespaces are gone under live containers"
+                    "the pod sandbox is missing although containers are running"
                 );
                 self.set_sandbox(None);
                 self.observe(Report::SandboxLost);
@@ -118,7 +115,7 @@ impl Worker {
                     tracing::warn!(
                         uid = self.uid,
                         error,
-                        "what is left of a sandbox could not be removed"
+                        "failed to remove the remains of a pod sandbox"
                     );
                 }
             }
@@ -173,9 +170,7 @@ impl Worker {
                         id,
                         at: started_at,
                     },
-                    Some(ContainerState::Exited(exit)) => {
-                        start_report_for_exited(&name, attempt, &id, &exit)
-                    }
+                    Some(ContainerState::Exited(exit)) => start_report_for_exited(&name, attempt, &id, &exit),
                     None => break,
                 };
                 let failed = matches!(report, Report::StartFailed { .. });
@@ -188,12 +183,12 @@ impl Worker {
                 return;
             }
             if let Err(error) = runtime.delete(&id).await {
-                tracing::warn!(id, %error, "a start that came to nothing could not be removed");
+                tracing::warn!(id, %error, "failed to remove a container whose start did not complete");
             }
             let report = Report::StartFailed {
                 container: name,
                 attempt,
-                failure: StartFailure::Create("its start was interrupted".to_owned()),
+                failure: StartFailure::Create("the container start was interrupted".to_owned()),
             };
             let _ = sender.send(PodMessage::report(report)).await;
         });

@@ -57,7 +57,7 @@ impl Inventory {
                     }
                 }
             }
-            Err(error) => tracing::error!(%error, "containers could not be listed"),
+            Err(error) => tracing::error!(%error, "failed to list containers"),
         }
         match runtime.sandboxes() {
             Ok(list) => {
@@ -67,7 +67,7 @@ impl Inventory {
                         .insert(sandbox.spec.pod_uid.clone(), sandbox);
                 }
             }
-            Err(error) => tracing::error!(%error, "sandboxes could not be listed"),
+            Err(error) => tracing::error!(%error, "failed to list pod sandboxes"),
         }
         inventory
     }
@@ -127,7 +127,7 @@ pub(crate) async fn run(
                             manifest::sanitize_api_pod(&mut pod);
                             dispatcher.upsert(pod).await;
                         }
-                        Err(error) => tracing::warn!(%error, "a pod cannot be read"),
+                        Err(error) => tracing::warn!(%error, "failed to parse a Pod"),
                     }
                 }
                 Some(Change::Delete(object)) => dispatcher.handle_deleted(meta::uid(&object)).await,
@@ -154,7 +154,7 @@ pub(crate) async fn run(
                     manager.allocation_changed.notify_one();
                     dispatcher.start_waiting_statics().await;
                 }
-                Err(error) => tracing::error!(%error, "a pod's worker failed"),
+                Err(error) => tracing::error!(%error, "a pod worker failed"),
             },
             () = shutdown.cancelled() => break,
         }
@@ -176,13 +176,16 @@ impl Dispatcher {
                     self.start(pod, runtime, Some(inventory.clone()));
                 }
                 None => {
-                    tracing::warn!(uid, "a pod directory without a readable state is removed");
+                    tracing::warn!(
+                        uid,
+                        "removing a pod directory without a readable checkpoint"
+                    );
                     let directory = PodDirectory::new(&manager.context.config.data, &uid);
                     manager.device_manager.devices.release(&uid, &directory);
                     if let Err(error) =
                         crate::volumes::remove(&directory).and_then(|()| directory.remove())
                     {
-                        tracing::warn!(uid, %error, "a pod directory could not be removed yet");
+                        tracing::warn!(uid, %error, "failed to remove a pod directory; will retry");
                         self.orphaned_dirs.push(uid);
                     }
                 }
@@ -195,7 +198,7 @@ impl Dispatcher {
             }
             for container in containers {
                 if let Err(error) = manager.runtime.delete(&container.id).await {
-                    tracing::warn!(id = container.id, %error, "a stray container could not be removed");
+                    tracing::warn!(id = container.id, %error, "failed to remove an orphaned container");
                 }
             }
         }
@@ -205,7 +208,7 @@ impl Dispatcher {
             .filter(|uid| !known.contains(*uid))
         {
             if let Err(error) = manager.runtime.remove_sandbox(uid).await {
-                tracing::warn!(uid, %error, "a stray sandbox could not be removed");
+                tracing::warn!(uid, %error, "failed to remove an orphaned pod sandbox");
             }
         }
         let network = manager.network.pod_network.clone();
@@ -219,7 +222,7 @@ impl Dispatcher {
         })
         .await;
         if let Ok(Err(error)) = swept {
-            tracing::warn!(%error, "stray pod networks could not be removed");
+            tracing::warn!(%error, "failed to remove orphaned pod networks");
         }
     }
 
@@ -320,7 +323,7 @@ impl Dispatcher {
             tokio::select! {
                 () = crate::volumes::tear_down(&manager.volumes, None, &directory) => {
                     if let Err(error) = directory.remove() {
-                        tracing::warn!(uid, %error, "a pod directory could not be removed");
+                        tracing::warn!(uid, %error, "failed to remove a pod directory");
                     }
                 }
                 () = shutdown.cancelled() => {}
@@ -342,7 +345,7 @@ impl Dispatcher {
                     namespace = snapshot.pod.metadata.namespace,
                     pod = snapshot.pod.metadata.name,
                     uid,
-                    "the pod was deleted while this agent was away"
+                    "the pod was deleted while the agent was not running"
                 );
                 self.send(&uid, PodMessage::Deleted).await;
             }

@@ -160,14 +160,15 @@ fn from_file(
     let optional = selector.optional == Some(true);
     let volume =
         volumes::volumes(pod).find(|it| it.name == selector.volume_name && it.empty_dir.is_some());
-    let volume = volume.ok_or_else(|| io::Error::other("the pod has no such emptyDir"))?;
+    let volume =
+        volume.ok_or_else(|| io::Error::other("the pod has no emptyDir volume with this name"))?;
     let file = match safe_open::open(&volumes::host_path(directory, volume), &selector.path) {
         Err(error) if optional && error.kind() == io::ErrorKind::NotFound => return Ok(None),
         opened => opened?,
     };
     if file.metadata()?.len() > FILE_MAX_BYTES {
         return Err(io::Error::other(format!(
-            "the file has more than {FILE_MAX_BYTES} bytes"
+            "the file exceeds {FILE_MAX_BYTES} bytes"
         )));
     }
     let text = io::read_to_string(file.take(FILE_MAX_BYTES))?;
@@ -216,7 +217,7 @@ async fn from_source(
                 &one.key,
                 one.optional,
             ),
-            (None, None) => return Err("unsupported source of an environment variable".to_owned()),
+            (None, None) => return Err("unsupported environment variable source".to_owned()),
         };
     let Some(content) = fetch(pod, kind, name, optional, sources).await? else {
         return Ok(None);

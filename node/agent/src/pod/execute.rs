@@ -143,7 +143,7 @@ pub(crate) fn start_action(worker: &mut Worker, action: Action) {
                     tracing::warn!(
                         uid = context.uid,
                         error,
-                        "a sandbox could not be taken down, trying again"
+                        "failed to remove a pod sandbox; retrying"
                     );
                     tokio::time::sleep(REMOVE_RETRY_INTERVAL).await;
                 }
@@ -223,7 +223,7 @@ pub(crate) fn start_action(worker: &mut Worker, action: Action) {
                     HookKind::PreStop => "preStop",
                 };
                 if let Err(error) = &done {
-                    tracing::debug!(id, hook = hook_name, error, "a lifecycle hook failed");
+                    tracing::debug!(id, hook = hook_name, error, "lifecycle hook failed");
                 }
                 context
                     .report(Report::HookDone {
@@ -448,7 +448,7 @@ pub(crate) async fn delete_object(manager: &PodManager, pod: &Pod) -> Option<Rep
         Ok(_) => None,
         Err(error) if error.is_not_found() || error.is_conflict() => Some(Report::Deleted),
         Err(error) => {
-            tracing::warn!(namespace, pod = name, %error, "a pod's object could not be deleted");
+            tracing::warn!(namespace, pod = name, %error, "failed to delete a Pod object");
             Some(Report::DeleteFailed)
         }
     }

@@ -115,7 +115,7 @@ impl Watcher {
                 let problem = error.to_string();
                 if self.problem != problem {
                     let directory = self.directory.display();
-                    tracing::warn!(%directory, problem, "the directory of static pods cannot be read");
+                    tracing::warn!(%directory, problem, "failed to read the static pod manifest directory");
                 }
                 self.problem = problem;
                 return Ok(());
@@ -152,7 +152,10 @@ impl Watcher {
                     .map_err(|error| error.to_string())
             })
             .and_then(|found| match self.conflicting_file(path, &found.pod) {
-                Some(other) => Err(format!("its pod is that of {}", other.display())),
+                Some(other) => Err(format!(
+                    "a pod with the same name is already defined in {}",
+                    other.display()
+                )),
                 None => Ok(found),
             });
         let Some(file) = self.files.get_mut(path) else {
@@ -162,7 +165,7 @@ impl Watcher {
             Ok(found) => found,
             Err(cause) => {
                 if file.last_error != cause {
-                    tracing::warn!(path = %display_path, cause, "a static pod's manifest is not taken");
+                    tracing::warn!(path = %display_path, cause, "invalid static pod manifest");
                     let (node, message) = (
                         &self.context.config.name,
                         format!("{display_path}: {cause}"),
@@ -183,7 +186,7 @@ impl Watcher {
         (file.is_loaded, file.invalid_since) = (true, None);
         file.last_error.clear();
         for warning in found.warnings {
-            tracing::warn!(path = %display_path, warning, "a static pod's manifest");
+            tracing::warn!(path = %display_path, warning, "static pod manifest has a warning");
         }
         let pod = identity(&found.pod);
         if file.pod.as_ref() == Some(&pod) {
@@ -244,7 +247,7 @@ fn read(path: &Path) -> Result<Vec<u8>, String> {
     let read = file.take(MAX_BYTES + 1).read_to_end(&mut bytes);
     read.map_err(|error| error.to_string())?;
     match bytes.len() as u64 > MAX_BYTES {
-        true => Err(format!("it is larger than {MAX_BYTES} bytes")),
+        true => Err(format!("the file is larger than {MAX_BYTES} bytes")),
         false => Ok(bytes),
     }
 }

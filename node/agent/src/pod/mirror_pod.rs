@@ -33,7 +33,7 @@ impl Mirror {
         let (event, events) = watch::channel(None);
         let pod = pod.write().unwrap_or_else(|error| {
             // It was read from JSON.
-            tracing::error!(%error, "a static pod cannot be written");
+            tracing::error!(%error, "failed to serialize a static pod");
             Value::Null
         });
         let syncer = MirrorSyncer {
@@ -92,7 +92,7 @@ impl MirrorSyncer {
                         namespace,
                         pod,
                         error,
-                        "the mirror of a static pod is not right yet"
+                        "failed to sync a mirror pod; retrying"
                     );
                     last_error = error;
                 }
@@ -164,7 +164,7 @@ impl MirrorSyncer {
     async fn create(&mut self) -> Result<Arc<Value>, String> {
         let node = self.context.node.borrow().clone();
         let uid = node.and_then(|node| node.metadata.uid.clone());
-        let uid = uid.ok_or("the node itself is not known yet")?;
+        let uid = uid.ok_or("the Node object has not been received yet")?;
         let mut object = self.pod.clone();
         // The API gives it its own.
         for field in ["uid", "creationTimestamp", "generation"] {
@@ -189,10 +189,10 @@ impl MirrorSyncer {
             return Ok(existing);
         }
         if !mirror_pod::is_mirror(&existing) {
-            return Err("a pod of the API has its name".to_owned());
+            return Err("a regular pod with the same name exists".to_owned());
         }
         self.cached = Some(existing);
-        Err("an older mirror has its name".to_owned())
+        Err("an outdated mirror pod with the same name exists".to_owned())
     }
 }
 
@@ -217,7 +217,7 @@ pub(crate) async fn remove_with_retry(context: Arc<NodeContext>, object: Arc<Val
         tracing::debug!(
             pod = meta::name(&object),
             error,
-            "a mirror is not removed yet"
+            "failed to delete a mirror pod; retrying"
         );
         tokio::time::sleep(backoff).await;
         backoff = (backoff * 2).min(MAX_BACKOFF);

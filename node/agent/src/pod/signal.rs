@@ -44,7 +44,7 @@ pub(crate) async fn send(
         match runtime.kill(&id).await {
             // It ended by itself meanwhile.
             Ok(_) | Err(ContainerError::NotFound { .. } | ContainerError::NotRunning { .. }) => {}
-            Err(error) => tracing::warn!(id, %error, "a container could not be killed"),
+            Err(error) => tracing::warn!(id, %error, "failed to kill a container"),
         }
         return;
     }
@@ -66,7 +66,7 @@ pub(crate) async fn send(
     match runtime.signal(&id, number) {
         Ok(()) | Err(ContainerError::NotRunning { .. } | ContainerError::NotFound { .. }) => {}
         Err(error) => {
-            tracing::warn!(id, signal = name, %error, "a container could not be signalled")
+            tracing::warn!(id, signal = name, %error, "failed to signal a container")
         }
     }
 }

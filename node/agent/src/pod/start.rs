@@ -73,7 +73,7 @@ async fn stored(context: &Context, name: &str) -> Result<Image, String> {
         .await
         .map_err(|error| error.to_string())?
         .map_err(|error| error.to_string())?
-        .ok_or_else(|| format!("image {name:?} is not on this node any more"))
+        .ok_or_else(|| format!("image {name:?} has been removed from this node"))
 }
 
 async fn ensure(context: &Context, container: &str, image: &str, policy: &str) -> ImageOutcome {
@@ -204,7 +204,7 @@ async fn try_start(
     )
     .await?;
     let Ok(_permit) = manager.starts.acquire().await else {
-        return Err(create("the agent is ending".to_owned()));
+        return Err(create("the agent is shutting down".to_owned()));
     };
     let started_at_instant = std::time::Instant::now();
     let mut started = manager.runtime.create_and_start(&runtime_spec).await;
@@ -220,7 +220,7 @@ async fn try_start(
     tracing::debug!(
         id,
         took_ms = started_at_instant.elapsed().as_millis(),
-        "a container's start ended"
+        "container start finished"
     );
     match started {
         Ok(started) => {

@@ -221,13 +221,13 @@ impl Task {
             // Gone, or another pod of that name by now.
             Err(error) if error.is_not_found() || error.is_conflict() => true,
             Err(error) if error.is_transient() || error.status().is_none() => {
-                tracing::debug!(pod = self.name, %error, "a pod's status was not written, trying again");
+                tracing::debug!(pod = self.name, %error, "failed to update a pod's status; retrying");
                 false
             }
             Err(error) => {
                 tracing::warn!(
                     namespace = self.namespace, pod = self.name, %error,
-                    "a pod's status was refused"
+                    "the API server rejected a pod status update"
                 );
                 true
             }

@@ -116,7 +116,7 @@ impl Worker {
     /// Runs until the pod is forgotten or the agent ends.
     pub async fn run(mut self, inventory: Option<Arc<Inventory>>) {
         if let Err(error) = self.directory.save_pod(&self.pod) {
-            tracing::error!(uid = self.uid, %error, "a pod could not be recorded");
+            tracing::error!(uid = self.uid, %error, "failed to checkpoint a pod");
         }
         self.manager
             .references
@@ -162,7 +162,7 @@ impl Worker {
                 },
                 Some(ended) = self.tasks.join_next() => {
                     if let Err(error) = ended && error.is_panic() {
-                        tracing::error!(uid = self.uid, %error, "a pod's task failed");
+                        tracing::error!(uid = self.uid, %error, "a pod worker task panicked");
                     }
                     continue;
                 }
@@ -207,7 +207,7 @@ impl Worker {
                 }
             }
         }
-        tracing::error!(uid = self.uid, "the plans for a pod do not come to rest");
+        tracing::error!(uid = self.uid, "pod sync did not converge");
         (
             false,
             Some(execute::later(
@@ -298,7 +298,7 @@ impl Worker {
         match self.directory.save_runtime(&persistent) {
             Ok(()) => self.saved = Some(persistent),
             Err(error) => {
-                tracing::error!(uid = self.uid, %error, "a pod's state could not be recorded")
+                tracing::error!(uid = self.uid, %error, "failed to checkpoint a pod's runtime state")
             }
         }
     }
@@ -353,7 +353,7 @@ impl Worker {
                 self.refresh_at = None;
                 if let Err(problems) = result {
                     for problem in problems {
-                        tracing::debug!(uid = self.uid, problem, "a volume was not renewed");
+                        tracing::debug!(uid = self.uid, problem, "failed to refresh a volume");
                     }
                     let pause = SignedDuration::from_secs(REFRESH_RETRY_S);
                     self.refresh_at = Some(execute::later(trireme_client::now(), pause));
@@ -422,7 +422,7 @@ impl Worker {
         self.removals.retain(|removal| !removal.is_finished());
         self.removals.push(tokio::spawn(async move {
             if let Err(error) = runtime.delete(&id).await {
-                tracing::warn!(id, %error, "an ended container could not be removed");
+                tracing::warn!(id, %error, "failed to remove an exited container");
             }
         }));
     }
@@ -440,7 +440,7 @@ impl Worker {
         self.allocated_pod = resize::allocated_pod(&self.pod, &self.runtime);
         let changed = metadata_changed || spec_changed || deletion_changed;
         if changed && let Err(error) = self.directory.save_pod(&self.pod) {
-            tracing::error!(uid = self.uid, %error, "a pod could not be recorded");
+            tracing::error!(uid = self.uid, %error, "failed to checkpoint a pod");
         }
         if spec_changed {
             self.manager
@@ -545,7 +545,7 @@ impl Worker {
         })
         .await;
         if let Ok(Err(error)) = removed {
-            tracing::warn!(uid = self.uid, %error, "a pod's directory could not be removed");
+            tracing::warn!(uid = self.uid, %error, "failed to remove a pod directory");
         }
     }
 

@@ -29,7 +29,7 @@ pub(crate) async fn profile(
     let is_privileged = context.is_some_and(|it| it.privileged == Some(true));
     match lsm::app_armor(pod, container) {
         Profile::Named(name) if is_missing(&name) => Err(format!(
-            "AppArmor profile {name:?} is not loaded on this node: load it there by {PARSER}"
+            "AppArmor profile {name:?} is not loaded on this node; load it with {PARSER}"
         )),
         Profile::Named(name) => Ok(Some(name)),
         Profile::Default if !is_privileged => default_profile(data).await.map(Some),
@@ -38,7 +38,10 @@ pub(crate) async fn profile(
             static WARNED: Once = Once::new();
             let warn_once = |cause: &String| {
                 WARNED.call_once(|| {
-                    tracing::warn!(cause, "containers that name no profile get none")
+                    tracing::warn!(
+                        cause,
+                        "containers without an explicit AppArmor profile will run unconfined"
+                    )
                 });
             };
             Ok(default_profile(data).await.inspect_err(warn_once).ok())
@@ -53,7 +56,7 @@ async fn default_profile(data: &Path) -> Result<String, String> {
     let mut loaded = LOADED.lock().await;
     if !*loaded || is_missing(DEFAULT_PROFILE_NAME) {
         load(Command::new(PARSER), data).await.map_err(|cause| {
-            format!("cannot load the default AppArmor profile by {PARSER} (of the package apparmor): {cause}")
+            format!("failed to load the default AppArmor profile with {PARSER} (from the apparmor package): {cause}")
         })?;
         *loaded = true;
     }

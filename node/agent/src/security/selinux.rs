@@ -40,7 +40,7 @@ pub(crate) async fn prepare(
         }
         Err(cause) => {
             static WARNED: Once = Once::new();
-            WARNED.call_once(|| tracing::warn!(cause, "SELinux does not keep containers apart"));
+            WARNED.call_once(|| tracing::warn!(cause, "SELinux is not isolating containers"));
             return Ok(SeLinux::default());
         }
     };
@@ -57,14 +57,16 @@ pub(crate) async fn prepare(
         for label in own.process.iter().chain([&own.files]) {
             if !is_valid_label(label) {
                 return Err(format!(
-                    "seLinuxOptions: the node's policy knows no label {label}: user, role, type and level must exist and go together"
+                    "seLinuxOptions: label {label} is not valid in the node's policy: the user, role, type and \
+                     level must exist and be compatible"
                 ));
             }
         }
         let relabel = |path: &Path, label: Option<Label>| {
             let label = label.as_ref().unwrap_or(&own.files).to_string();
-            volumes::label::relabel(path, &label)
-                .map_err(|error| format!("cannot label {} as {label}: {error}", path.display()))
+            volumes::label::relabel(path, &label).map_err(|error| {
+                format!("failed to relabel {} as {label}: {error}", path.display())
+            })
         };
         relabel(&directory.termination_log(&container.name, attempt), None)?;
         let shared_label = policy.shared_label(&pod, categories, |_| true);
@@ -111,7 +113,9 @@ fn policy() -> Result<Policy, String> {
             .join("contexts/lxc_contexts"),
     };
     let missing = |what: String| {
-        format!("the node's policy has nothing for containers ({what}): install container-selinux")
+        format!(
+            "the node's SELinux policy does not support containers ({what}); install container-selinux"
+        )
     };
     let text = std::fs::read_to_string(&file);
     let file = file.display();
@@ -122,7 +126,7 @@ fn policy() -> Result<Policy, String> {
     let labels = [&policy.process, &policy.files, &policy.layers];
     let unknown = labels.into_iter().find(|it| !is_valid_label(it));
     match unknown {
-        Some(label) => Err(missing(format!("it knows no label {label}"))),
+        Some(label) => Err(missing(format!("label {label} is not valid"))),
         None => Ok(policy),
     }
 }
@@ -149,7 +153,7 @@ fn categories(directory: &PodDirectory, others: &[Arc<Pod>]) -> Result<Categorie
         taken.extend(checkpoint::read_json::<Categories>(&other.categories()));
     }
     let own = labels::free_categories(directory.uid(), &taken);
-    let own = own.ok_or("all levels of SELinux are taken")?;
+    let own = own.ok_or("no free SELinux MCS level is left")?;
     checkpoint::write_json(&file, &own).map_err(failed)?;
     Ok(own)
 }

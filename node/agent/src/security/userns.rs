@@ -21,7 +21,7 @@ impl UserNamespaces {
         let ranges = IdRanges::read(&read("/etc/subuid"), &read("/etc/subgid"), config.max_pods)
             .map_err(|error| error.to_string());
         if let Err(problem) = &ranges {
-            tracing::warn!(problem, "pods cannot have users of their own");
+            tracing::warn!(problem, "user namespaces are unavailable for pods");
         }
         let allocated = records.iter().filter_map(|(uid, _)| {
             let file = PodDirectory::new(&config.data, uid).users();
@@ -50,7 +50,7 @@ impl UserNamespaces {
         let taken = allocated.values().copied().collect();
         let first = ranges
             .first_free(&taken)
-            .ok_or("all users that the host has for pods are taken")?;
+            .ok_or("no free UID range is left for a user namespace")?;
         checkpoint::write_json(&directory.users(), &first).map_err(|error| error.to_string())?;
         allocated.insert(uid.to_owned(), first);
         Ok(first)

@@ -225,13 +225,16 @@ fn is_block(volume: &PersistentVolume) -> bool {
 
 /// Whether the claim has the volume, and the node can mount such ones at all.
 fn check(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Result<(), String> {
-    let spec = volume.spec.as_ref().ok_or("it has no specification")?;
+    let spec = volume
+        .spec
+        .as_ref()
+        .ok_or("the PersistentVolume has no spec")?;
     let holder = spec.claim_ref.as_ref().and_then(|it| it.uid.as_deref());
     if holder != claim.metadata.uid.as_deref() {
-        return Err("the volume belongs to another claim".to_owned());
+        return Err("the volume is bound to another claim".to_owned());
     }
     if is_block(volume) && spec.csi.is_none() && spec.local.is_none() {
-        let message = "only local volumes and those of storage drivers can be block devices";
+        let message = "only local and CSI volumes support volumeMode Block";
         return Err(message.to_owned());
     }
     Ok(())
@@ -244,7 +247,10 @@ fn source(
     node: &str,
 ) -> Result<Source, String> {
     let metadata = &volume.metadata;
-    let spec = volume.spec.as_ref().ok_or("it has no specification")?;
+    let spec = volume
+        .spec
+        .as_ref()
+        .ok_or("the PersistentVolume has no spec")?;
     if spec.mount_options.as_ref().is_some_and(|it| !it.is_empty()) {
         return Err("Mount options are not supported for volume type".to_owned());
     }
@@ -254,7 +260,7 @@ fn source(
         return Ok(Source::Host(source, path));
     }
     let Some(local) = &spec.local else {
-        return Err("no volume plugin of this node supports it".to_owned());
+        return Err("this node does not support the volume type".to_owned());
     };
     let path = PathBuf::from(&local.path);
     if is_block(volume) {
@@ -272,7 +278,7 @@ fn source(
     match lookup(&metadata.labels, NODE_LABEL) {
         Some(home) if home == node => Ok(Source::Provisioned(path)),
         home => Err(format!(
-            "the volume is a directory of node {:?}",
+            "the volume's directory is on node {:?}",
             home.unwrap_or_default()
         )),
     }
@@ -306,7 +312,7 @@ mod tests {
         let pod = PodDirectory::new(root.path(), "u");
         let source = |metadata: &Value| source(&volume(metadata, &spec), &pod, "a");
         let error = source(&own("b")).unwrap_err();
-        assert_eq!(error, "the volume is a directory of node \"b\"");
+        assert_eq!(error, "the volume's directory is on node \"b\"");
         let by_hand = source(&json!({})).unwrap();
         assert!(by_hand.set_up().is_err());
         let made = source(&own("a")).unwrap();

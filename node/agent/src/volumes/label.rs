@@ -35,7 +35,9 @@ pub(crate) fn relabel_path(directory: &PodDirectory, volume: &Volume) -> Option<
 pub(crate) fn relabel(path: &Path, label: &str) -> io::Result<()> {
     let path = path.canonicalize()?;
     if SYSTEM_DIRS.iter().any(|it| path == Path::new(it)) {
-        return Err(io::Error::other("the machine needs its labels there"));
+        return Err(io::Error::other(
+            "relabelling a system directory is not allowed",
+        ));
     }
     // One that is longer is another.
     let mut present = vec![0; label.len() + 1];

@@ -193,7 +193,7 @@ async fn set_up_local(
             "Memory" => true,
             other => {
                 return Err(format!(
-                    "this node has no storage medium {other:?}: leave it out, or say Memory"
+                    "unsupported emptyDir medium {other:?}: omit it or use Memory"
                 ));
             }
         };
@@ -222,7 +222,7 @@ async fn set_up_local(
         })
         .await;
     }
-    Err("no volume plugin of this node supports it".to_owned())
+    Err("this node does not support the volume type".to_owned())
 }
 
 async fn blocking(work: impl FnOnce() -> io::Result<()> + Send + 'static) -> Result<(), String> {
@@ -345,7 +345,7 @@ pub(crate) async fn tear_down(
         };
         let Err(error) = removed else { return };
         let uid = directory.uid();
-        tracing::warn!(uid, error, "volumes could not be removed, trying again");
+        tracing::warn!(uid, error, "failed to remove a pod's volumes; retrying");
         if let Some(pod) = pod
             && last_error != error
         {
@@ -363,7 +363,7 @@ pub(crate) async fn tear_down(
 pub(crate) fn remove(directory: &PodDirectory) -> io::Result<()> {
     if !remote::Entry::all(directory).is_empty() || dra::has_claims(directory) {
         return Err(io::Error::other(
-            "drivers have volumes or devices of the pod still",
+            "the pod still has remote volumes or prepared ResourceClaims",
         ));
     }
     for left in [directory.claims(), directory.mounts()] {
@@ -378,7 +378,7 @@ pub(crate) fn remove(directory: &PodDirectory) -> io::Result<()> {
     }
     if is_mounted(&root)? {
         return Err(io::Error::other(
-            "something is mounted in the pod's volumes",
+            "the pod's volume directory still contains a mount",
         ));
     }
     remove_tree(&root)

@@ -75,14 +75,14 @@ pub(super) async fn mount(export: &Export, target: &Path) -> Result<(), String> 
         Ok(Ok(output)) => output,
         Ok(Err(error)) if error.kind() == io::ErrorKind::NotFound => {
             return Err(format!(
-                "this node has no program {HELPER} to mount {source}: install nfs-common or nfs-utils"
+                "failed to mount {source}: {HELPER} is not installed on this node; install nfs-common or nfs-utils"
             ));
         }
         Ok(Err(error)) => return Err(format!("{HELPER} {source}: {error}")),
         Err(_) => {
             let seconds = MOUNT_TIMEOUT.as_secs();
             return Err(format!(
-                "{HELPER} {source}: the server has not answered in {seconds} s"
+                "{HELPER} {source}: the server did not respond within {seconds} s"
             ));
         }
     };

@@ -128,7 +128,7 @@ async fn project(
         payload.insert(path, file);
         return Ok(());
     }
-    Err("this kind of projection is not supported by this node".to_owned())
+    Err("this node does not support the projection type".to_owned())
 }
 
 /// The user that the pod names for all of its containers.

@@ -43,7 +43,7 @@ fn directory(volume: &Value) -> Result<Option<PathBuf>, String> {
     let own = rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('_'));
     match own && path.is_absolute() && !meta::name(volume).is_empty() {
         true => Ok(Some(path)),
-        false => Err(format!("{} is no directory of this volume", path.display())),
+        false => Err(format!("{} is not this volume's directory", path.display())),
     }
 }
 
@@ -58,7 +58,7 @@ fn is_mounted(data: &Path, path: &Path) -> io::Result<bool> {
 
 fn remove(data: &Path, path: &Path) -> io::Result<()> {
     if is_mounted(data, path)? {
-        return Err(io::Error::other("a pod still mounts it"));
+        return Err(io::Error::other("a pod still mounts the directory"));
     }
     trireme_container::remove_tree(path)
 }
@@ -146,7 +146,7 @@ pub(crate) async fn run(context: Arc<NodeContext>, shutdown: CancellationToken) 
                 tracing::warn!(
                     volume = name,
                     error,
-                    "a volume's directory is not removed yet"
+                    "failed to reclaim a volume's directory; retrying"
                 );
                 left.insert(name, volume);
             }

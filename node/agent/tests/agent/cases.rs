@@ -322,7 +322,7 @@ async fn replaced_pod_does_not_restart_after_power_loss() {
     };
     tokio::time::timeout(TIMEOUT, again)
         .await
-        .expect("it runs again");
+        .expect("the kept pod restarts");
     fixture.running("kept").await;
     fixture.finish().await;
 }
@@ -404,7 +404,7 @@ async fn agent_restart_does_not_affect_pods() {
                     assert_eq!(
                         numbers,
                         (1..=count).collect::<Vec<_>>(),
-                        "one run, unbroken"
+                        "the container must run once, without gaps in its log"
                     );
                     return;
                 }
@@ -414,7 +414,7 @@ async fn agent_restart_does_not_affect_pods() {
     };
     tokio::time::timeout(TIMEOUT, lines)
         .await
-        .expect("the log goes on");
+        .expect("the log continues");
     let after = fixture.api.get(kinds::POD, "default", "stay").unwrap();
     let key = |pod: &Value| {
         let app = container(pod, "app");
@@ -447,7 +447,7 @@ async fn restarted_agent_catches_up() {
     tokio::time::sleep(Duration::from_millis(1500)).await;
     fixture.start();
     let pod = fixture
-        .wait("the exit is not lost", "ends", |pod| {
+        .wait("the exit is reported", "ends", |pod| {
             pod["status"]["phase"] == "Failed"
         })
         .await;

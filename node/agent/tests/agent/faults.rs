@@ -66,7 +66,9 @@ async fn agent_killed_at_every_step_repeats_nothing() {
     }
     fixture.api.delete(kinds::POD, "default", "steps", 60);
     let stopping = kill_at_each_step(&mut fixture, &pod, |pod| pod.is_none()).await;
-    println!("killed {starting} times in the pod's start, {stopping} times in its stop");
+    println!(
+        "killed the agent {starting} times during pod start and {stopping} times during pod stop"
+    );
     assert!(starting >= 3 && stopping >= 2);
     assert_eq!(
         std::fs::read_to_string(notes.join("ran")).unwrap(),
@@ -125,7 +127,7 @@ async fn pod_pid_limit_stops_fork_bomb() {
         json!({"restartPolicy": "Never", "containers": [shell("app", "true | true")]}),
     );
     fixture
-        .wait("others fork", "beside", |pod| {
+        .wait("another pod can still fork", "beside", |pod| {
             pod["status"]["phase"] == "Succeeded"
         })
         .await;

@@ -46,7 +46,7 @@ fn issue(issuer: &CertifiedIssuer<'_, KeyPair>, name: &str, group: &str) -> (Str
 
 /// A tar archive with busybox under the names that the cases use.
 fn layer() -> Vec<u8> {
-    let busybox = std::fs::read("/bin/busybox").expect("busybox-static is needed");
+    let busybox = std::fs::read("/bin/busybox").expect("the tests require busybox-static");
     let mut archive = Vec::new();
     let mut add = |name: &str, kind: u8, mode: u32, link: &str, content: &[u8]| {
         let mut header = [0u8; 512];
@@ -272,7 +272,9 @@ impl Fixture {
         if tokio::time::timeout(TIMEOUT, recorded).await.is_err() {
             let all = self.api.list(kinds::EVENT);
             let all: Vec<&Value> = all.iter().map(|it| &it["message"]).collect();
-            panic!("{name} was never told {reason}: {text}: {all:#?}");
+            panic!(
+                "timed out waiting for a {reason} event for {name} that contains {text:?}: {all:#?}"
+            );
         }
     }
 
@@ -301,7 +303,7 @@ impl Fixture {
             }
         };
         let log = tokio::time::timeout(TIMEOUT, written).await;
-        log.unwrap_or_else(|_| panic!("the log never said {wanted:?}"))
+        log.unwrap_or_else(|_| panic!("timed out waiting for {wanted:?} in the log"))
     }
 
     pub fn data(&self) -> PathBuf {
@@ -344,7 +346,7 @@ impl Fixture {
         };
         tokio::time::timeout(TIMEOUT, gone)
             .await
-            .expect("pod directories are left");
+            .expect("pod directories were not removed");
     }
 }
 

@@ -226,7 +226,7 @@ impl Api {
                     .map(|e| format!("{} {}", e["reason"], e["message"]))
                     .collect();
                 panic!(
-                    "{what}: never happened; {name} is {:#}\n{events:#?}",
+                    "timed out waiting for: {what}; the status of {name} is {:#}\n{events:#?}",
                     now["status"]
                 );
             }

@@ -34,20 +34,30 @@ async fn static_pods_follow_manifests() {
     fixture.api.delete(kinds::POD, "default", name, 1);
     let is_new =
         |pod: &Value| meta::uid(pod) != meta::uid(&first) && condition(pod, "Ready") == "True";
-    let second = fixture.wait("a mirror again", name, is_new).await;
+    let second = fixture
+        .wait("the mirror pod is recreated", name, is_new)
+        .await;
     let id = |pod: &Value| container(pod, "app")["containerID"].clone();
     assert_eq!(id(&second), id(&first));
     fixture.kill();
     write("echo two; sleep 1000");
     fixture.start();
     let is_next = |pod: &Value| id(pod) != id(&first) && condition(pod, "Ready") == "True";
-    fixture.wait("what the file says now", name, is_next).await;
+    fixture
+        .wait("the pod runs the updated manifest", name, is_next)
+        .await;
     assert_eq!(fixture.log_with(name, "app", "two").await, "two\n");
     std::fs::remove_file(&file).unwrap();
     let is_gone = |pod: Option<&Value>| pod.is_none();
     fixture
         .api
-        .wait("gone with its file", kinds::POD, "default", name, is_gone)
+        .wait(
+            "the pod is deleted with its manifest",
+            kinds::POD,
+            "default",
+            name,
+            is_gone,
+        )
         .await;
     fixture.finish().await;
 }

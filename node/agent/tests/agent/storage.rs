@@ -38,7 +38,8 @@ impl CsiFixture {
             kinds::CSI_DRIVER,
             json!({"metadata": {"name": DRIVER}, "spec": driver_spec}),
         );
-        let driver = tokio::spawn(async move { driver.serve().await.expect("a driver") });
+        let driver =
+            tokio::spawn(async move { driver.serve().await.expect("serve the CSI driver") });
         let is_registered = |node: Option<&Value>| {
             node.is_some_and(|it| it["spec"]["drivers"][0]["name"] == DRIVER)
         };
@@ -113,7 +114,7 @@ async fn eventually(what: &str, mut is_done: impl FnMut() -> bool) {
         }
     };
     let result = tokio::time::timeout(TIMEOUT, polling).await;
-    result.unwrap_or_else(|_| panic!("{what}: never happened"));
+    result.unwrap_or_else(|_| panic!("timed out waiting for: {what}"));
 }
 
 async fn wait_for_event(fixture: &Fixture, reason: &str, expected: &str) {
@@ -152,7 +153,7 @@ async fn drivers_mount_volumes_for_pods() {
         fixture.running(pod).await;
     }
     let names = csi.home.join("volumes/shared/names");
-    eventually("both wrote", || {
+    eventually("both pods wrote to the volume", || {
         let names = std::fs::read_to_string(&names).unwrap_or_default();
         names.contains("one") && names.contains("two")
     })
@@ -168,11 +169,15 @@ async fn drivers_mount_volumes_for_pods() {
     assert_eq!(csi.calls("NodeUnstageVolume"), Vec::<String>::new());
     fixture.delete("two").await;
     assert_eq!(csi.calls("NodeUnstageVolume"), ["shared"]);
-    assert!(names.exists(), "a volume outlives its pods");
+    assert!(names.exists(), "a persistent volume must outlive its pods");
     let volumes = || csi.home.join("volumes").read_dir().unwrap().count();
     assert_eq!(volumes(), 2);
     fixture.delete("own").await;
-    assert_eq!(volumes(), 1, "a pod's own volume goes with it");
+    assert_eq!(
+        volumes(),
+        1,
+        "an inline volume must be deleted with its pod"
+    );
     // A driver that leaves is not counted on.
     csi.driver.abort();
     let gone = |node: Option<&Value>| node.is_some_and(|it| it["spec"]["drivers"] == json!([]));
@@ -249,7 +254,7 @@ async fn nothing_is_mounted_before_it_is_attached() {
     let name = status_name(DRIVER, "disk");
     let used =
         |node: Option<&Value>| node.is_some_and(|it| it["status"]["volumesInUse"] == json!([name]));
-    api.wait("said to be in use", kinds::NODE, "", NODE, used)
+    api.wait("the volume is in volumesInUse", kinds::NODE, "", NODE, used)
         .await;
     assert_eq!(csi.calls("NodeStageVolume"), Vec::<String>::new());
     let attachment = attachment_name(DRIVER, "disk", NODE);
@@ -269,8 +274,14 @@ async fn nothing_is_mounted_before_it_is_attached() {
     assert_eq!(csi.calls("NodeStageVolume"), ["disk device=sdb"]);
     csi.fixture.delete("web").await;
     let free = |node: Option<&Value>| node.is_some_and(|it| it["status"]["volumesInUse"].is_null());
-    api.wait("free to be detached", kinds::NODE, "", NODE, free)
-        .await;
+    api.wait(
+        "the volume is removed from volumesInUse",
+        kinds::NODE,
+        "",
+        NODE,
+        free,
+    )
+    .await;
     csi.finish().await;
 }
 
@@ -339,7 +350,7 @@ async fn pods_get_raw_block_volumes() {
 
     // A disk of this machine, which another pod may read: the same one, where the driver shows it.
     let api = &csi.fixture.api;
-    let raw = api.get(kinds::POD, "default", "raw").expect("the pod");
+    let raw = api.get(kinds::POD, "default", "raw").expect("get the pod");
     let uid = trireme_model::meta::uid(&raw);
     let data = csi.fixture.data();
     let devices = data.join("plugins/kubernetes.io/csi/volumeDevices");

@@ -74,11 +74,11 @@ fn start_process(
 }
 
 fn failed(error: std::io::Error) -> ContainerError {
-    ContainerError::create(format!("cannot start: {error}"))
+    ContainerError::create(format!("failed to start the process: {error}"))
 }
 
 fn no_streams() -> ContainerError {
-    ContainerError::create("the agent sent no streams")
+    ContainerError::create("the agent did not send the stdio descriptors")
 }
 
 /// Answers the process, and the master of its terminal.
@@ -121,7 +121,7 @@ fn start_in_container(
     };
     let sent = control::receive(near.as_raw_fd()).map_err(failed)?;
     let master = sent.and_then(|(_, mut descriptors)| descriptors.pop());
-    let master = master.ok_or_else(|| ContainerError::create("no terminal was opened"))?;
+    let master = master.ok_or_else(|| ContainerError::create("failed to allocate a terminal"))?;
     Ok((pid, Some(master)))
 }
 

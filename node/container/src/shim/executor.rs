@@ -122,8 +122,7 @@ fn apply_selinux_label(spec: &Spec) -> Result<(), String> {
     let Some(label) = process.and_then(|it| it.selinux_label().as_ref()) else {
         return Ok(());
     };
-    selinux::set_exec_label(label)
-        .map_err(|e| format!("cannot take the SELinux label {label}: {e}"))
+    selinux::set_exec_label(label).map_err(|e| format!("failed to set SELinux label {label}: {e}"))
 }
 
 fn arguments(spec: &Spec) -> &[String] {

@@ -80,7 +80,7 @@ impl MountStaging {
             let target = self.root.join(name).join(index.to_string());
             let tree = subpath::clone_mount(layer)?;
             self.apply_idmap(&tree)
-                .map_err(|e| ContainerError::io("show to the pod's users", layer, e))?;
+                .map_err(|e| ContainerError::io("create an ID-mapped mount of", layer, e))?;
             subpath::attach(&tree, &target)?;
             Ok(target)
         };
@@ -116,7 +116,7 @@ impl MountStaging {
         let error = std::io::Error::last_os_error();
         match error.raw_os_error() {
             Some(libc::EINVAL) => Err(std::io::Error::other(
-                "its file system cannot show other owners (id-mapped mounts), as `hostUsers: false` needs",
+                "the file system does not support ID-mapped mounts, which `hostUsers: false` requires",
             )),
             _ => Err(error),
         }

@@ -55,7 +55,7 @@ pub(crate) fn start(
     executor: ProgramExecutor,
 ) -> Result<i32, ContainerError> {
     let failed = |e: &dyn std::fmt::Display| {
-        ContainerError::create(format!("cannot enter the container's namespaces: {e}"))
+        ContainerError::create(format!("failed to enter the container's namespaces: {e}"))
     };
     let spec = serde_json::from_value(json!({"ociVersion": "1.2.0", "process": process}));
     let spec: Spec = spec.map_err(|e| failed(&e))?;
@@ -98,7 +98,7 @@ impl NamespaceFds {
         }
         // All that was opened is of this very process.
         if init.open().is_none() {
-            return Err(io::Error::other("the container has ended"));
+            return Err(io::Error::other("the container has exited"));
         }
         // Holds for the children of this process.
         if let Some(processes) = processes {
@@ -117,7 +117,10 @@ fn enter(
     streams: Streams,
     executor: &ProgramExecutor,
 ) -> Result<(), Box<dyn std::error::Error>> {
-    let process = spec.process().as_ref().ok_or("there is no process")?;
+    let process = spec
+        .process()
+        .as_ref()
+        .ok_or("the OCI spec has no process section")?;
     nix::unistd::setsid()?;
     // 0 is whoever writes.
     cgroup.join(0)?;

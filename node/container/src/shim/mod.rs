@@ -29,7 +29,7 @@ pub fn shim_main(args: &[String]) -> i32 {
     let control = match take_control_socket() {
         Ok(control) => control,
         Err(e) => {
-            eprintln!("the control socket on standard input: {e}");
+            eprintln!("failed to take the control socket from stdin: {e}");
             return 2;
         }
     };

@@ -23,21 +23,24 @@ pub(crate) fn run(directory: &Path, spec_json: &str, control: OwnedFd) -> i32 {
     let _ = std::env::set_current_dir("/");
     signals::reset();
     let created = serde_json::from_str::<SandboxSpec>(spec_json)
-        .map_err(|e| failed("read the order", &e))
+        .map_err(|e| failed("parse the sandbox spec", &e))
         .and_then(|spec| create_namespaces(directory, &spec));
     reply(&control, &created, &[]);
     i32::from(created.is_err())
 }
 
 fn failed(operation: &str, cause: &dyn Display) -> ContainerError {
-    ContainerError::create(format!("cannot {operation}: {cause}"))
+    ContainerError::create(format!("failed to {operation}: {cause}"))
 }
 
 /// A process of its own enters them: the one that says who its users are has to stay outside.
 fn create_namespaces(directory: &Path, spec: &SandboxSpec) -> StepResult {
-    let first = spec
-        .first_user
-        .ok_or_else(|| failed("create the pod's user namespace", &"no users are given"))?;
+    let first = spec.first_user.ok_or_else(|| {
+        failed(
+            "create the pod's user namespace",
+            &"no UID range was specified",
+        )
+    })?;
     let (near, far) = control::pair().map_err(|e| failed("create a socket", &e))?;
     // SAFETY: this process has one thread.
     let child = match unsafe { fork() } {
@@ -75,7 +78,7 @@ fn receive_result(socket: &OwnedFd) -> StepResult {
     let result = packet.and_then(|(packet, _)| serde_json::from_slice::<StepResult>(&packet).ok());
     result.unwrap_or_else(|| {
         let operation = "create the pod's namespaces";
-        Err(failed(operation, &"their first process said nothing"))
+        Err(failed(operation, &"no reply from the child process"))
     })
 }
 

@@ -21,11 +21,11 @@ pub(crate) fn run(cgroup: &str, users: Option<&Path>, control: OwnedFd) -> i32 {
     }
     let entered = users.map(|users| File::open(users).and_then(|it| namespaces::enter_userns(&it)));
     if let Some(Err(e)) = entered {
-        eprintln!("cannot enter the pod's user namespace: {e}");
+        eprintln!("failed to enter the pod's user namespace: {e}");
         return 1;
     }
     if let Err(e) = unshare(CloneFlags::CLONE_NEWPID) {
-        eprintln!("cannot create a pid namespace: {e}");
+        eprintln!("failed to create a PID namespace: {e}");
         return 1;
     }
     signals::reset();
@@ -44,7 +44,7 @@ pub(crate) fn run(cgroup: &str, users: Option<&Path>, control: OwnedFd) -> i32 {
             reap_forever()
         }
         Err(e) => {
-            eprintln!("cannot fork: {e}");
+            eprintln!("failed to fork: {e}");
             1
         }
     }

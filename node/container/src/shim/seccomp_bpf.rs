@@ -33,7 +33,7 @@ impl Filter {
             }
             Ok(fs::read(&path)?)
         };
-        let failed = |cause| ContainerError::io("make the seccomp filter", &path, cause);
+        let failed = |cause| ContainerError::io("compile the seccomp filter", &path, cause);
         read().map(Filter).map_err(failed)
     }
 

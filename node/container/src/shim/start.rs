@@ -95,8 +95,9 @@ pub(crate) fn start(
             return Err(error);
         }
     };
-    let init = ProcessIdentity::of(pid)
-        .ok_or_else(|| ContainerError::create("the container's process vanished as it started"))?;
+    let init = ProcessIdentity::of(pid).ok_or_else(|| {
+        ContainerError::create("the container's init process disappeared during startup")
+    })?;
     Ok(Running {
         state: RunningState {
             shim,
@@ -117,7 +118,7 @@ struct MountNamespace {
 impl MountNamespace {
     fn enter(spec: &ContainerSpec) -> Result<Self, ContainerError> {
         let failed = |e: &dyn std::fmt::Display| {
-            ContainerError::create(format!("cannot prepare a mount namespace: {e}"))
+            ContainerError::create(format!("failed to prepare a mount namespace: {e}"))
         };
         let outside = fs::File::open("/proc/self/ns/mnt").map_err(|e| failed(&e))?;
         unshare(CloneFlags::CLONE_NEWNS).map_err(|e| failed(&e))?;
@@ -145,7 +146,9 @@ impl MountNamespace {
         setns(&self.outside, CloneFlags::CLONE_NEWNS)
             .and_then(|()| nix::unistd::chdir("/"))
             .map_err(|e| {
-                ContainerError::create(format!("cannot return to the host's mount namespace: {e}"))
+                ContainerError::create(format!(
+                    "failed to return to the host's mount namespace: {e}"
+                ))
             })
     }
 }
@@ -160,7 +163,7 @@ fn shared_trees(spec: &ContainerSpec) -> Result<BTreeMap<usize, OwnedFd>, Contai
             && mount.propagation == Propagation::Bidirectional
         {
             let reason = if spec.namespaces.users.is_some() {
-                Some("with users of the pod's own")
+                Some("in a pod with a user namespace")
             } else if mount.destination == Path::new("/dev") {
                 // The host would get the container's own devices.
                 Some("at /dev")
@@ -263,7 +266,7 @@ fn create_working_directory(
     }
     subpath::create_directories(rootfs, &spec.cwd, owner).map_err(|e| {
         ContainerError::create(format!(
-            "cannot make working directory {:?}: {}",
+            "failed to create working directory {:?}: {}",
             spec.cwd,
             crate::error::os_message(&e)
         ))
@@ -277,7 +280,8 @@ fn launch(
     is_covered: bool,
     diagnosis: &mut Diagnosis,
 ) -> Result<(u32, ContainerIo), ContainerError> {
-    let failed = |e: std::io::Error| ContainerError::create(format!("cannot start: {e}"));
+    let failed =
+        |e: std::io::Error| ContainerError::create(format!("failed to start the container: {e}"));
     let (report, executor) = ExecReport::new(None).map_err(failed)?;
     let mut builder =
         ContainerBuilder::new(OCI_ID.to_string(), SyscallType::default()).with_executor(executor);
@@ -320,7 +324,7 @@ fn launch(
     let pid = container
         .pid()
         .map(|p| p.as_raw())
-        .ok_or_else(|| ContainerError::create("libcontainer created no process"))?;
+        .ok_or_else(|| ContainerError::create("libcontainer did not create a process"))?;
     let prepared = match is_covered {
         true => unmount_dev_cover(pid),
         false => selinux::label_mqueue(spec, pid),
@@ -347,7 +351,11 @@ fn launch(
     let io = match (pipes, console) {
         (Some(pipes), _) => pipes,
         (None, Some(listener)) => ContainerIo::Terminal(receive_console(&listener)?),
-        (None, None) => return Err(ContainerError::create("no streams were made")),
+        (None, None) => {
+            return Err(ContainerError::create(
+                "neither stdio pipes nor a terminal were created",
+            ));
+        }
     };
     Ok((pid as u32, io))
 }
@@ -356,7 +364,7 @@ fn launch(
 /// be started.
 fn unmount_dev_cover(pid: i32) -> Result<(), ContainerError> {
     let failed = |e: &dyn std::fmt::Display| {
-        ContainerError::create(format!("cannot show the volume at /dev: {e}"))
+        ContainerError::create(format!("failed to expose the volume at /dev: {e}"))
     };
     let own = fs::File::open("/proc/self/ns/mnt").map_err(|e| failed(&e))?;
     let inside = fs::File::open(format!("/proc/{pid}/ns/mnt")).map_err(|e| failed(&e))?;
@@ -393,18 +401,19 @@ fn listen_for_console(directory: &Path) -> Result<(UnixListener, PathBuf), Conta
     let name = format!("console-{}.sock", std::process::id());
     let path = directory.join(&name);
     let listener = crate::shim::streams::bind_in(directory, &name)
-        .map_err(|e| ContainerError::io("listen at", &path, e))?;
+        .map_err(|e| ContainerError::io("listen on", &path, e))?;
     Ok((listener, path))
 }
 
 fn receive_console(listener: &UnixListener) -> Result<OwnedFd, ContainerError> {
-    let failed =
-        |e: &dyn std::fmt::Display| ContainerError::create(format!("no terminal was opened: {e}"));
+    let failed = |e: &dyn std::fmt::Display| {
+        ContainerError::create(format!("failed to allocate a terminal: {e}"))
+    };
     let (connection, _) = listener.accept().map_err(|e| failed(&e))?;
     let received = control::receive(connection.as_raw_fd()).map_err(|e| failed(&e))?;
     received
         .and_then(|(_, mut descriptors)| descriptors.pop())
-        .ok_or_else(|| failed(&"no descriptor came"))
+        .ok_or_else(|| failed(&"no descriptor was received"))
 }
 
 pub(crate) fn start_error(text: String) -> ContainerError {

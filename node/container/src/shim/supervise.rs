@@ -54,8 +54,9 @@ pub(crate) fn run(directory: &Path, cgroup_root: &str, control: OwnedFd) -> i32 
 
 fn serve(directory: &Path, cgroup_root: &str, control: &OwnedFd) -> Result<(), ContainerError> {
     detach_from_agent(cgroup_root)?;
-    let shim = ProcessIdentity::of(std::process::id())
-        .ok_or_else(|| ContainerError::create("the shim cannot find itself in /proc"))?;
+    let shim = ProcessIdentity::of(std::process::id()).ok_or_else(|| {
+        ContainerError::create("the shim failed to read its own process information from /proc")
+    })?;
     write_json(&directory.join(SHIM_FILE), &shim, false)?;
     let spec_path = directory.join(SPEC_FILE);
     let spec = read_json::<ContainerSpec>(&spec_path)?
@@ -64,13 +65,13 @@ fn serve(directory: &Path, cgroup_root: &str, control: &OwnedFd) -> Result<(), C
         .map_err(|e| ContainerError::io("open the log", &spec.log.path, e))?;
     let listener = streams::bind_in(directory, ATTACH_SOCKET)
         .and_then(|l| l.set_nonblocking(true).map(|()| l))
-        .map_err(|e| ContainerError::io("listen at", directory.join(ATTACH_SOCKET), e))?;
+        .map_err(|e| ContainerError::io("listen on", directory.join(ATTACH_SOCKET), e))?;
     let mut diagnosis = Diagnosis::install()
-        .map_err(|e| ContainerError::create(format!("cannot make a pipe: {e}")))?;
+        .map_err(|e| ContainerError::create(format!("failed to create a pipe: {e}")))?;
 
     let running = start::start(directory, &spec, shim, &mut diagnosis)?;
     let children = signals::install_handlers()
-        .map_err(|e| ContainerError::create(format!("cannot watch for the exit: {e}")))?;
+        .map_err(|e| ContainerError::create(format!("failed to set up SIGCHLD handling: {e}")))?;
     write_json(&directory.join(STATE_FILE), &running.state, false)?;
     reply(control, &ShimReply::Started(running.state.clone()), &[]);
     // What starting needed is not needed again, however long the container runs.
@@ -91,7 +92,7 @@ fn detach_from_agent(cgroup_root: &str) -> Result<(), ContainerError> {
     // SAFETY: plain system call.
     unsafe { libc::umask(0o022) };
     prctl::set_child_subreaper(true)
-        .map_err(|e| ContainerError::create(format!("cannot become a subreaper: {e}")))?;
+        .map_err(|e| ContainerError::create(format!("failed to become a subreaper: {e}")))?;
     let _ = prctl::set_name(c"trireme-shim");
     start::protect_from_oom();
     let own = Cgroup::new(format!("{}/shims", cgroup_root.trim_end_matches('/')));

@@ -172,7 +172,10 @@ async fn adoption_waits_for_starting_shim() {
         let at_once = (&mut opening).now_or_never();
         // SAFETY: plain system call on the shim of this very container.
         unsafe { libc::kill(pid, libc::SIGCONT) };
-        assert!(at_once.is_none(), "it did not wait");
+        assert!(
+            at_once.is_none(),
+            "the runtime did not wait for the starting shim"
+        );
         opening.await.expect("open again")
     };
     let (started, runtime) = tokio::join!(earlier.create_and_start(&spec), succeeding);

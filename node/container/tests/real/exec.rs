@@ -89,7 +89,7 @@ async fn exec_has_a_terminal() {
     let mut buffer = [0u8; 1024];
     while !seen.contains("33 101") {
         let count = stdout.read(&mut buffer).await.expect("read");
-        assert!(count > 0, "ended early: {seen:?}");
+        assert!(count > 0, "unexpected EOF after {seen:?}");
         seen.push_str(&String::from_utf8_lossy(&buffer[..count]));
     }
     assert!(seen.contains("/dev/pts/"), "{seen:?}");
@@ -135,7 +135,7 @@ async fn exec_probe_times_out_and_kills() {
             10,
         )
         .await
-        .expect_err("it slept");
+        .expect_err("the command should time out");
     assert!(matches!(error, ContainerError::Timeout { .. }), "{error}");
     assert_eq!(error.to_string(), "command timed out after 500 ms");
     assert!(begun.elapsed() < Duration::from_secs(5));
@@ -156,7 +156,7 @@ async fn exec_probe_times_out_and_kills() {
 async fn exec_errors_are_descriptive() {
     let fixture = fixture_with_sleeper().await;
     let error = |result: Result<_, ContainerError>| match result {
-        Ok(_) => panic!("it started"),
+        Ok(_) => panic!("exec unexpectedly succeeded"),
         Err(error) => error,
     };
     let e = error(fixture.runtime.exec("main", &command(&["nosuch"])).await);
@@ -286,7 +286,7 @@ async fn attach_reaches_a_terminal() {
     while !seen.contains("11 77") {
         stdin.write_all(b"x\n").await.expect("write");
         let count = stdout.read(&mut buffer).await.expect("read");
-        assert!(count > 0, "ended early: {seen:?}");
+        assert!(count > 0, "unexpected EOF after {seen:?}");
         seen.push_str(&String::from_utf8_lossy(&buffer[..count]));
     }
     fixture.finish().await;

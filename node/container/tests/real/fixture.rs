@@ -59,7 +59,7 @@ impl Fixture {
     }
 
     pub fn sandbox(&self) -> &PodSandbox {
-        self.sandbox.as_ref().expect("the stand's sandbox")
+        self.sandbox.as_ref().expect("the fixture's sandbox")
     }
 
     pub async fn sandbox_with(&self, change: impl FnOnce(&mut SandboxSpec)) -> PodSandbox {
@@ -177,11 +177,11 @@ impl Fixture {
         let directory = self.directory.display().to_string();
         let mounts = std::fs::read_to_string("/proc/self/mountinfo").expect("mounts");
         let left: Vec<&str> = mounts.lines().filter(|l| l.contains(&directory)).collect();
-        assert!(left.is_empty(), "mounts left: {left:#?}");
+        assert!(left.is_empty(), "leaked mounts: {left:#?}");
         assert_eq!(
             processes_matching(&directory),
             Vec::<String>::new(),
-            "processes left"
+            "leaked processes"
         );
         let name = self.cgroup_root.trim_start_matches('/');
         for entry in std::fs::read_dir("/sys/fs/cgroup")
@@ -189,7 +189,7 @@ impl Fixture {
             .flatten()
         {
             let path = entry.path().join(name);
-            assert!(!path.exists(), "cgroup left: {}", path.display());
+            assert!(!path.exists(), "leaked cgroup: {}", path.display());
         }
         self.finished = true;
     }

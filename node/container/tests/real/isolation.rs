@@ -43,7 +43,10 @@ async fn pods_share_hostname_ipc_and_shm() {
         .run(&fixture.spec("b", "hostname; cat /dev/shm/x; readlink /proc/self/ns/ipc"))
         .await;
     assert_eq!(other[..2], ["web-0", "shared"]);
-    assert_eq!(text[1], other[2], "one ipc namespace for the pod");
+    assert_eq!(
+        text[1], other[2],
+        "containers of a pod must share the IPC namespace"
+    );
     let host = std::fs::read_link("/proc/self/ns/ipc").expect("link");
     assert_ne!(text[1], host.display().to_string());
     fixture.finish().await;
@@ -58,10 +61,10 @@ async fn failed_sandbox_is_cleaned_up() {
     let pod = fixture.directory.join("state/pods/unlucky");
     std::fs::create_dir_all(pod.join("sandbox.json.new")).expect("directory");
     let rejected = fixture.runtime.create_sandbox(&sandbox_spec).await;
-    rejected.expect_err("it cannot be written down");
-    assert!(!pod.exists(), "remains of a failed sandbox");
+    rejected.expect_err("writing the sandbox state should fail");
+    assert!(!pod.exists(), "the failed sandbox left files behind");
     let created = fixture.runtime.create_sandbox(&sandbox_spec).await;
-    created.expect("the next try begins anew");
+    created.expect("a retry should succeed");
     fixture.finish().await;
 }
 
@@ -83,7 +86,7 @@ async fn unmounted_sandbox_is_recreated() {
             "{name}"
         );
         let created = fixture.runtime.create_sandbox(&sandbox_spec).await;
-        assert!(created.expect("made anew").is_intact(), "{name}");
+        assert!(created.expect("recreate the sandbox").is_intact(), "{name}");
     }
     let (code, text) = fixture.run(&fixture.spec("a", "hostname")).await;
     assert_eq!((code, text[0].as_str()), (0, "web-0"));
@@ -230,7 +233,10 @@ async fn image_volumes_are_writable() {
     let (code, text) = fixture.run(&spec).await;
     assert_eq!(code, 0, "{text:?}");
     assert_eq!(text[..2], ["root refuses", "x"]);
-    assert_ne!(text[2], "1", "what the image has there stays");
+    assert_ne!(
+        text[2], "1",
+        "the image's files in the volume must be preserved"
+    );
     fixture.finish().await;
 }
 
@@ -279,7 +285,9 @@ async fn localhost_seccomp_profile_is_loaded() {
     std::fs::remove_file(&profile).expect("removed");
     spec.id = "missing".to_string();
     let rejected = fixture.runtime.create_and_start(&spec).await;
-    let message = rejected.expect_err("no profile").to_string();
+    let message = rejected
+        .expect_err("the profile file is missing")
+        .to_string();
     assert!(message.contains("cannot load seccomp profile"), "{message}");
     fixture.finish().await;
 }
@@ -414,7 +422,7 @@ async fn limits_are_set() {
     let shims = format!("{}/shims", fixture.cgroup_root);
     let shim = read_cgroup("memory", &shims, "cgroup.procs");
     let score = std::fs::read_to_string(format!("/proc/{shim}/oom_score_adj"));
-    let score = score.expect("the shim's score");
+    let score = score.expect("read the shim's oom_score_adj");
     // Without CAP_SYS_RESOURCE it cannot be lowered.
     assert!(["-998", "0"].contains(&score.trim()), "{score}");
     // In every hierarchy, the one of v2 too.

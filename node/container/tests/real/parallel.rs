@@ -41,7 +41,7 @@ async fn concurrent_starts_succeed() {
     println!("    {failed} of {CONTAINERS} failed, 8 at a time");
     assert_eq!(failed, 0);
     assert_eq!(std::env::current_dir().expect("directory"), before);
-    let fixture = Arc::into_inner(fixture).expect("the only owner");
+    let fixture = Arc::into_inner(fixture).expect("no other references to the fixture");
     fixture.finish().await;
 }
 

@@ -49,11 +49,13 @@ async fn bidirectional_mounts_propagate_both_ways() {
         sub_path: None,
     };
     let result = fixture.runtime.create_and_start(&rejected).await;
-    let message = result.expect_err("nothing would come back").to_string();
+    let message = result
+        .expect_err("a private mount should be rejected")
+        .to_string();
     assert!(message.contains("it is not a shared mount"), "{message}");
 
     trireme_container::share(&shared).expect("share");
-    trireme_container::share(&shared).expect("once is enough");
+    trireme_container::share(&shared).expect("share should be idempotent");
     fixture
         .runtime
         .create_and_start(&spec)

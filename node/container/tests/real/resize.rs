@@ -55,7 +55,7 @@ async fn limits_change_without_a_restart() {
     let runtime = &fixture.runtime;
     runtime
         .resize_sandbox("grows", &limits(64, 2))
-        .expect("more room");
+        .expect("grow the pod");
     runtime.resize("grows", &limits(64, 2)).expect("more");
     assert_eq!(
         (read_limits(&pod), read_limits(&own)),
@@ -67,7 +67,7 @@ async fn limits_change_without_a_restart() {
     runtime.resize("grows", &limits(16, 1)).expect("less");
     runtime
         .resize_sandbox("grows", &limits(16, 1))
-        .expect("less room");
+        .expect("shrink the pod");
     assert_eq!(
         (read_limits(&pod), read_limits(&own)),
         (expected(16, 1), expected(16, 1))
@@ -75,7 +75,10 @@ async fn limits_change_without_a_restart() {
     assert_eq!(read_cgroup("pids", &pod, "pids.max"), "50");
 
     let state = std::fs::read_to_string(format!("/proc/{}/comm", started.pid));
-    assert_eq!(state.expect("it runs").trim(), "sleep");
+    assert_eq!(
+        state.expect("the container should still be running").trim(),
+        "sleep"
+    );
     // Whoever comes after knows.
     let next = Runtime::open(config(&fixture.directory, &fixture.cgroup_root))
         .await

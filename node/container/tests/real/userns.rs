@@ -172,7 +172,9 @@ async fn exec_joins_user_namespace() {
         .exec_collect("main", &["nothing".to_string()], limit, 4096)
         .await;
     assert_eq!(
-        missing.expect_err("no such program").to_string(),
+        missing
+            .expect_err("the executable does not exist")
+            .to_string(),
         "unable to start container process: exec: \"nothing\": executable file not found in $PATH"
     );
     let exec_spec = ExecSpec {
@@ -203,12 +205,15 @@ async fn unmapped_ids_are_rejected() {
         first: FIRST_HOST_ID,
     });
     let rejected = fixture.runtime.create_and_start(&spec).await;
-    let error = rejected.expect_err("it has no such user");
+    let error = rejected.expect_err("the UID is not mapped");
     assert!(
         matches!(error, ContainerError::InvalidSpec { .. }),
         "{error}"
     );
-    assert!(error.to_string().contains("65536 is not among"), "{error}");
+    assert!(
+        error.to_string().contains("65536 is outside the"),
+        "{error}"
+    );
     fixture.finish().await;
 }
 

@@ -21,7 +21,7 @@ pub(crate) fn changes(upper: &Path, below: &Root, mounted: &[PathBuf]) -> Result
     };
     reader
         .directory(upper, Path::new(""))
-        .map_err(|e| format!("reading what it changed: {e}"))?;
+        .map_err(|e| format!("failed to read the command's file changes: {e}"))?;
     Ok(reader.files)
 }
 
@@ -122,8 +122,8 @@ fn require_full_copy_up(host_path: &Path) -> io::Result<()> {
     ] {
         if xattr::get(host_path, OsStr::new(attribute))?.is_some() {
             return Err(io::Error::other(format!(
-                "this kernel's overlays keep only a part of what changes: \
-                 `echo N > /sys/module/overlay/parameters/{parameter}` and build again"
+                "this OverlayFS feature is not supported for builds: run `echo N > \
+                 /sys/module/overlay/parameters/{parameter}` and build again"
             )));
         }
     }
@@ -187,7 +187,7 @@ mod tests {
                 "/app/hello.sh: file",
                 "/app/same: link to app/hello.sh",
                 "/etc: directory",
-                "/etc/old: Gone"
+                "/etc/old: Whiteout"
             ]
         );
     }

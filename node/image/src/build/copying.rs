@@ -104,9 +104,9 @@ pub(crate) fn match_sources(
     }
     if matched.is_empty() {
         return Err(match (excluded, is_pattern) {
-            (true, _) => format!("{source}: .dockerignore leaves it out"),
-            (false, true) => format!("no file fits {source}"),
-            (false, false) => format!("there is no {source}{}", suggest_name(source, from)),
+            (true, _) => format!("{source} is excluded by .dockerignore"),
+            (false, true) => format!("no files match {source}"),
+            (false, false) => format!("{source} not found{}", suggest_name(source, from)),
         });
     }
     Ok(matched)
@@ -130,7 +130,7 @@ fn suggest_name(source: &str, from: &Root) -> String {
         .map(|name| name.to_string_lossy())
         .find(|name| name.eq_ignore_ascii_case(&wanted));
     match found {
-        Some(name) => format!(": is {} meant?", directory.join(&*name).display()),
+        Some(name) => format!("; did you mean {}?", directory.join(&*name).display()),
         None => String::new(),
     }
 }
@@ -142,7 +142,7 @@ impl Copier<'_> {
             text.ends_with('/') || matches!(text, "." | "..") || text.ends_with("/.");
         if several && !has_directory_suffix {
             return Err(format!(
-                "several files go to {text}: a directory is wanted then, with a slash at its end: {text}/"
+                "with multiple sources, the destination {text} must be a directory that ends with a slash: {text}/"
             ));
         }
         let resolved = self.onto.resolve(&Path::new(working_dir).join(text))?;
@@ -253,14 +253,14 @@ impl Copier<'_> {
         match entry {
             Some(entry) => self.put(path.to_path_buf(), entry),
             None => Err(format!(
-                "{display_path} is a socket, which no image can hold"
+                "{display_path} is a socket, which cannot be stored in an image"
             )),
         }
     }
 
     fn put(&mut self, path: PathBuf, mut entry: Entry) -> Result<(), String> {
         if path.as_os_str().is_empty() {
-            return Err("a file cannot take the place of the root directory".to_owned());
+            return Err("cannot replace the root directory with a file".to_owned());
         }
         let existing = self.onto.lookup(&path);
         let existing = existing.map_err(|e| format!("/{}: {e}", path.display()))?;
@@ -268,7 +268,7 @@ impl Copier<'_> {
             || self.files.get(&path).is_some_and(Entry::is_directory);
         if was_directory && !entry.is_directory() {
             return Err(format!(
-                "/{0} is a directory in the image, and a file cannot take its place: /{0}/ is into it",
+                "cannot replace directory /{0} with a file; use /{0}/ to copy into it",
                 path.display()
             ));
         }
@@ -325,7 +325,7 @@ pub(crate) fn reject_unsupported_compression(file: &Path) -> Result<(), String> 
         _ => return Ok(()),
     };
     Err(format!(
-        "{0} is packed by {compression}, which ADD does not unpack here: `{unpack} {0}` before, or COPY it",
+        "{0} is compressed with {compression}, which ADD does not support: run `{unpack} {0}` first, or use COPY",
         file.file_name().unwrap_or_default().display()
     ))
 }
@@ -429,10 +429,10 @@ mod tests {
     #[test]
     fn copy_errors_are_descriptive() {
         for (sources, target, message) in [
-            (&["nosuch"][..], "/app", "there is no nosuch"),
-            (&["README"], "/app", "is Readme meant?"),
-            (&["*.md"], "/app", "no file fits"),
-            (&["../x"], "/app", "leads out"),
+            (&["nosuch"][..], "/app", "nosuch not found"),
+            (&["README"], "/app", "did you mean Readme?"),
+            (&["*.md"], "/app", "no files match"),
+            (&["../x"], "/app", "outside the build context"),
             (&["a.txt", "b.txt"], "/new", "/new/"),
             (&["src/d/f.log"], "/app", ".dockerignore"),
             (&["a.txt"], "/bin/sh/", "is a file"),

@@ -48,8 +48,8 @@ impl Draft {
 
     /// On an image that is there.
     pub fn from_base(config: &[u8], layers: Vec<Layer>) -> Result<Self, String> {
-        let document: Map<String, Value> =
-            serde_json::from_slice(config).map_err(|e| format!("its configuration: {e}"))?;
+        let document: Map<String, Value> = serde_json::from_slice(config)
+            .map_err(|e| format!("invalid base image config: {e}"))?;
         let mut draft = Draft {
             image_config: document,
             base_layers: layers.len(),
@@ -58,7 +58,8 @@ impl Draft {
         };
         if !draft.list("OnBuild").is_empty() {
             return Err(
-                "it has ONBUILD instructions, which are not supported: build on the image that it was built on"
+                "the base image has ONBUILD instructions, which are not supported; use the image that it was built \
+                 from instead"
                     .to_owned(),
             );
         }
@@ -186,7 +187,7 @@ impl Draft {
                 let name = signal.strip_prefix("SIG").filter(|name| name.len() > 1);
                 if !is_number && !name.is_some_and(is_name) {
                     return Err(format!(
-                        "{signal} is no signal: SIGTERM is one, and so is 15"
+                        "invalid signal {signal}; expected a name or number such as SIGTERM or 15"
                     ));
                 }
                 self.config().insert("StopSignal".into(), signal.into());
@@ -284,7 +285,7 @@ fn object<'a>(map: &'a mut Map<String, Value>, name: &str) -> &'a mut Map<String
     }
     match value {
         Value::Object(map) => map,
-        _ => unreachable!("it was just made one"),
+        _ => unreachable!("the value was just set to an object"),
     }
 }
 
@@ -295,13 +296,15 @@ fn array<'a>(map: &'a mut Map<String, Value>, name: &str) -> &'a mut Vec<Value> 
     }
     match value {
         Value::Array(list) => list,
-        _ => unreachable!("it was just made one"),
+        _ => unreachable!("the value was just set to an array"),
     }
 }
 
 /// `80`, `53/udp`, `8000-8010`: each as images write it.
 fn ports(word: &str) -> Result<Vec<String>, String> {
-    let invalid = || format!("{word:?} is no port of the container: 80, 53/udp and 8000-8010 are");
+    let invalid = || {
+        format!("invalid port {word:?}; expected a container port such as 80, 53/udp or 8000-8010")
+    };
     let (range, protocol) = word.split_once('/').unwrap_or((word, "tcp"));
     let protocol = protocol.to_lowercase();
     let (first, last) = range.split_once('-').unwrap_or((range, range));
@@ -373,8 +376,8 @@ mod tests {
     #[test]
     fn invalid_values_are_rejected() {
         for (line, words) in [
-            ("EXPOSE 8080:80", "no port"),
-            ("EXPOSE 99999", "no port"),
+            ("EXPOSE 8080:80", "invalid port"),
+            ("EXPOSE 99999", "invalid port"),
             ("STOPSIGNAL NEVER", "SIGTERM"),
             ("USER $NOBODY", "is empty"),
         ] {

@@ -237,7 +237,9 @@ fn append<W: Write>(
             archive.append_data(&mut header, path, &mut content)?;
             match content.bytes == *size {
                 true => Ok(()),
-                false => Err(io::Error::other("it became shorter while it was read")),
+                false => Err(io::Error::other(
+                    "the file was truncated while it was being read",
+                )),
             }
         }
     }
@@ -325,7 +327,7 @@ mod tests {
                 let host_path = root.join(path);
                 let metadata = fs::symlink_metadata(&host_path).expect("there");
                 let entry = Entry::of(&host_path, &metadata).expect("read");
-                (path.clone(), entry.expect("no socket"))
+                (path.clone(), entry.expect("not a socket"))
             })
             .collect();
         assert_eq!(digest_of(&again).ok(), digest_of(&files).ok());

@@ -134,7 +134,7 @@ impl Root {
         let io_error = |e: io::Error| format!("/{}: {e}", path.display());
         let escape_error = |what: &Path| {
             format!(
-                "{} leads out of the folder that is built from: what is needed has to lie in it",
+                "{} is outside the build context; move the file into the context directory",
                 what.display()
             )
         };
@@ -159,7 +159,10 @@ impl Root {
                 }) if metadata.is_symlink() => {
                     links += 1;
                     if links > MAX_SYMLINKS {
-                        return Err(format!("/{}: too many links", path.display()));
+                        return Err(format!(
+                            "/{}: too many levels of symbolic links",
+                            path.display()
+                        ));
                     }
                     let to = fs::read_link(host_path).map_err(io_error)?;
                     if to.is_absolute() {
@@ -277,7 +280,7 @@ mod tests {
         let root = Root::context(context);
         for path in ["../secret", "out", "absolute", "a/../../secret"] {
             let error = root.resolve(Path::new(path)).expect_err(path);
-            assert!(error.contains("leads out"), "{error}");
+            assert!(error.contains("outside the build context"), "{error}");
         }
         let inside = root.resolve(Path::new("in")).expect("resolved");
         assert_eq!(inside.path, Path::new("a/b"));

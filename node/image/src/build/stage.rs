@@ -106,7 +106,7 @@ impl StageBuilder {
         instruction_text: &str,
     ) -> Result<bool, String> {
         if text.trim().is_empty() {
-            return Err("the directory's name is empty".to_owned());
+            return Err("the directory name is empty".to_owned());
         }
         let path = clean(&Path::new(self.draft.working_dir()).join(text));
         self.draft.set_working_dir(&path.to_string_lossy());
@@ -164,7 +164,7 @@ impl StageBuilder {
         let layers = builder.directories(&self.draft);
         if layers.is_empty() {
             return Err(
-                "there is nothing to run in an empty image: COPY a program first".to_owned(),
+                "cannot run a command in an empty image; COPY an executable first".to_owned(),
             );
         }
         let proxies = builder.options.arguments.iter();
@@ -188,14 +188,14 @@ impl StageBuilder {
         if result.exit_code != 0 {
             let hint = match result.exit_code {
                 126 => {
-                    ": the program is there and cannot be run (is it executable, and for this machine?)"
+                    ": the command is not executable (check its permissions and CPU architecture)"
                 }
-                127 => ": there is no such program in the image",
-                137 => ": it was killed, perhaps for want of memory",
+                127 => ": command not found in the image",
+                137 => ": the command was killed, possibly because it ran out of memory",
                 _ => "",
             };
             return Err(format!(
-                "it ended with exit code {}{hint}",
+                "the command failed with exit code {}{hint}",
                 result.exit_code
             ));
         }
@@ -273,7 +273,8 @@ impl StageBuilder {
         // Read before anything is known of it: the content is a part of the key.
         let (files, digest, scratch) = run_blocking(move || {
             let (files, scratch) = job.files()?;
-            let digest = pack::digest_of(&files).map_err(|e| format!("reading the files: {e}"))?;
+            let digest = pack::digest_of(&files)
+                .map_err(|e| format!("failed to read the source files: {e}"))?;
             Ok((files, digest, scratch))
         })
         .await?;
@@ -281,7 +282,9 @@ impl StageBuilder {
         let read = digest.clone();
         let files = move || match pack::digest_of(&files) {
             Ok(now) if now == read => Ok(files),
-            _ => Err("a file changed while it was read: build again".to_owned()),
+            _ => {
+                Err("a source file changed while it was being read; run the build again".to_owned())
+            }
         };
         let layered = self.layer(builder, key, instruction_text, files).await;
         // Until here the layer was made of what lies in there.
@@ -338,13 +341,14 @@ impl StageBuilder {
 /// Packs the files, and unpacks them where layers are: what containers see is what others will pull.
 fn store_layer(store: &Inner, files: &Files, max_mtime: Option<u64>) -> Result<Layer, String> {
     let packed = store.layers.temporary("packed");
-    let layer =
-        pack::pack(files, &packed, max_mtime).map_err(|e| format!("writing the layer: {e}"))?;
+    let layer = pack::pack(files, &packed, max_mtime)
+        .map_err(|e| format!("failed to write the layer: {e}"))?;
     let lock = store.layers.lock_for(&layer.diff_id);
     let _held = lock.blocking_lock();
     let to_message = |e: crate::ImageError| e.to_string();
     if store.layers.size_bytes(&layer.diff_id).is_none() {
-        let file = std::fs::File::open(&packed).map_err(|e| format!("reading the layer: {e}"))?;
+        let file =
+            std::fs::File::open(&packed).map_err(|e| format!("failed to read the layer: {e}"))?;
         store
             .layers
             .unpack(file, &layer.diff_id)
@@ -353,7 +357,7 @@ fn store_layer(store: &Inner, files: &Files, max_mtime: Option<u64>) -> Result<L
     let blobs = store
         .blobs
         .as_ref()
-        .ok_or("this store keeps no images whole")?;
+        .ok_or("this image store does not retain blobs")?;
     blobs.commit(&packed, &layer.digest).map_err(to_message)?;
     let times = files.values().map(|entry| entry.modified_s);
     let newest_s = times

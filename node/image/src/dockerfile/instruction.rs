@@ -112,7 +112,9 @@ pub(super) fn read(line: Line, escape: char) -> Result<Instruction, DockerfileEr
         return Err(line_error(unknown_instruction_message(keyword)));
     }
     if line.rest.is_empty() {
-        return Err(line_error(format!("{keyword} needs something after it")));
+        return Err(line_error(format!(
+            "{keyword} requires at least one argument"
+        )));
     }
     let kind =
         parse_kind(&line, escape).map_err(|message| line_error(format!("{keyword}: {message}")))?;
@@ -133,10 +135,10 @@ fn unknown_instruction_message(keyword: &str) -> String {
         .min();
     match nearest {
         Some((distance, known)) if distance <= 1 + known.len() / 3 => {
-            format!("there is no instruction {keyword:?}: is {known} meant?")
+            format!("unknown instruction {keyword:?}; did you mean {known}?")
         }
         _ => format!(
-            "there is no instruction {keyword:?}; a line that goes on with the next one ends with a backslash"
+            "unknown instruction {keyword:?}; to continue the previous line, end it with a backslash"
         ),
     }
 }
@@ -170,7 +172,7 @@ fn parse_kind(line: &Line, escape: char) -> Result<InstructionKind, String> {
     let one = |what: &str| -> Result<String, String> {
         match words::split(rest, escape).as_slice() {
             [word] => Ok(word.clone()),
-            _ => Err(format!("one {what} is wanted, not {rest:?}")),
+            _ => Err(format!("expected exactly one {what}, got {rest:?}")),
         }
     };
     Ok(match line.keyword.as_str() {
@@ -206,15 +208,18 @@ fn parse_kind(line: &Line, escape: char) -> Result<InstructionKind, String> {
         "ENTRYPOINT" => InstructionKind::EntryPoint(command(rest)?),
         "SHELL" => match json(rest)? {
             Some(list) if !list.is_empty() => InstructionKind::Shell(list),
-            _ => return Err("it is written as a list: SHELL [\"/bin/bash\", \"-c\"]".to_owned()),
+            _ => {
+                return Err(
+                    "expected a JSON array, such as SHELL [\"/bin/bash\", \"-c\"]".to_owned(),
+                );
+            }
         },
         "HEALTHCHECK" => InstructionKind::HealthCheck(health(rest)?),
         "COPY" | "ADD" => InstructionKind::Copy(parse_copy(line, escape)?),
         "MAINTAINER" => InstructionKind::Maintainer(rest.to_owned()),
         _ => {
             return Err(
-                "instructions for images that are built on this one are not supported: write them \
-                 into the Dockerfiles of those"
+                "triggers are not supported; move the instructions into the Dockerfiles of the derived images"
                     .to_owned(),
             );
         }
@@ -230,7 +235,7 @@ fn variable(name: &str) -> Result<String, String> {
             .all(|it| it.is_ascii_alphanumeric() || "_.-".contains(it))
     {
         true => Ok(name.to_owned()),
-        false => Err(format!("{name:?} is no name of a variable")),
+        false => Err(format!("invalid variable name {name:?}")),
     }
 }
 
@@ -249,9 +254,9 @@ fn flags<'a>(rest: &'a str, known: &[&str]) -> Result<(BTreeMap<String, String>,
         if !known.contains(&name) {
             let known: Vec<String> = known.iter().map(|name| format!("--{name}")).collect();
             return Err(match known.as_slice() {
-                [] => format!("--{name} is not supported: leave it out"),
+                [] => format!("--{name} is not supported; remove it"),
                 known => format!(
-                    "--{name} is not supported: leave it out; there are {}",
+                    "--{name} is not supported; supported flags: {}",
                     known.join(", ")
                 ),
             });
@@ -269,7 +274,7 @@ fn from(rest: &str, escape: char) -> Result<InstructionKind, String> {
         [image, word, name] if word.eq_ignore_ascii_case("as") => {
             (image, Some(name.to_lowercase()))
         }
-        _ => return Err(format!("IMAGE or IMAGE AS NAME is wanted, not {rest:?}")),
+        _ => return Err(format!("expected IMAGE or IMAGE AS NAME, got {rest:?}")),
     };
     let is_name = |name: &String| {
         name.starts_with(|it: char| it.is_ascii_lowercase())
@@ -279,7 +284,7 @@ fn from(rest: &str, escape: char) -> Result<InstructionKind, String> {
     };
     if let Some(name) = name.as_ref().filter(|name| !is_name(name)) {
         return Err(format!(
-            "{name:?} is no name of a stage: letters, digits, '_', '.' and '-', a letter first"
+            "invalid stage name {name:?}: it must start with a letter and contain only letters, digits, '_', '.' and '-'"
         ));
     }
     Ok(InstructionKind::From {
@@ -296,7 +301,7 @@ fn pairs(rest: &str, escape: char) -> Result<Vec<(String, String)>, String> {
     if !first.contains('=') {
         let value = rest[first.len()..].trim();
         return match value.is_empty() {
-            true => Err(format!("{first} has no value: {first}=value")),
+            true => Err(format!("{first} has no value; use {first}=value")),
             false => Ok(vec![(first.to_owned(), value.to_owned())]),
         };
     }
@@ -305,7 +310,7 @@ fn pairs(rest: &str, escape: char) -> Result<Vec<(String, String)>, String> {
         .map(|word| match word.split_once('=') {
             Some((name, value)) if !name.is_empty() => Ok((name.to_owned(), value.to_owned())),
             _ => Err(format!(
-                "{word:?} is not NAME=value; a value with spaces stands in quotes"
+                "{word:?} is not NAME=value; put values that contain spaces in quotes"
             )),
         })
         .collect()
@@ -322,13 +327,13 @@ fn json(text: &str) -> Result<Option<Vec<String>>, String> {
         // The shell's own `[`.
         Err(_) if inner.starts_with(char::is_whitespace) => Ok(None),
         Err(_) if text.contains(['“', '”', '„', '‘', '’', '«', '»']) => Err(format!(
-            "{text} has the quotes of slides and word processors: write \" in their place"
+            "{text} contains typographic quotes; replace them with \""
         )),
         Err(_) if text.contains('\'') && !text.contains('"') => Err(format!(
-            "{text} is no list: its words stand in double quotes, [\"like\", \"this\"]"
+            "{text} is not a JSON array; use double quotes: [\"like\", \"this\"]"
         )),
         Err(error) => Err(format!(
-            "{text} is no list of words in double quotes, [\"like\", \"this\"]: {error}"
+            "{text} is not a JSON array of strings in double quotes, [\"like\", \"this\"]: {error}"
         )),
     }
 }
@@ -343,11 +348,11 @@ fn command(rest: &str) -> Result<Command, String> {
 fn run(line: &Line, escape: char) -> Result<Command, String> {
     let (_, rest) = flags(&line.rest, &[])?;
     if rest.is_empty() {
-        return Err("a command is wanted".to_owned());
+        return Err("expected a command".to_owned());
     }
     let [first, ..] = line.heredocs.as_slice() else {
         return match command(rest)? {
-            Command::Exec(list) if list.is_empty() => Err("a command is wanted".to_owned()),
+            Command::Exec(list) if list.is_empty() => Err("expected a command".to_owned()),
             command => Ok(command),
         };
     };
@@ -357,7 +362,7 @@ fn run(line: &Line, escape: char) -> Result<Command, String> {
             let program = first.content.lines().next().unwrap_or_default();
             let program = program.trim_start_matches("#!").trim();
             return Err(format!(
-                "a script with a first line of its own is not supported: RUN {program} <<{}",
+                "heredoc scripts with a shebang line are not supported; use RUN {program} <<{}",
                 first.name
             ));
         }
@@ -386,21 +391,22 @@ fn health(rest: &str) -> Result<Option<HealthCheckArgs>, String> {
     }
     if !word.eq_ignore_ascii_case("cmd") || command_text.trim().is_empty() {
         return Err(format!(
-            "CMD and a command, or NONE is wanted, not {rest:?}"
+            "expected CMD followed by a command, or NONE, got {rest:?}"
         ));
     }
     let mut times_ns = Vec::new();
     for (name, field) in TIMES {
         if let Some(value) = flags.get(name) {
-            let time = duration_ns(value)
-                .ok_or_else(|| format!("--{name}={value}: a time is wanted, as 30s or 1m30s"))?;
+            let time = duration_ns(value).ok_or_else(|| {
+                format!("--{name}={value}: expected a duration such as 30s or 1m30s")
+            })?;
             times_ns.push((field, time));
         }
     }
     let retries = flags.get("retries").map(|value| {
         value
             .parse()
-            .map_err(|_| format!("--retries={value}: a number is wanted"))
+            .map_err(|_| format!("--retries={value}: expected a number"))
     });
     Ok(Some(HealthCheckArgs {
         command: command(command_text.trim())?,
@@ -446,7 +452,7 @@ fn parse_copy(line: &Line, escape: char) -> Result<CopyArgs, String> {
         u32::from_str_radix(&text, 8)
             .ok()
             .filter(|mode| *mode <= 0o7777)
-            .ok_or_else(|| format!("--chmod={text}: an octal number is wanted, as 755"))
+            .ok_or_else(|| format!("--chmod={text}: expected an octal mode such as 755"))
     });
     let mut words = match json(rest)? {
         Some(list) => list,
@@ -454,7 +460,7 @@ fn parse_copy(line: &Line, escape: char) -> Result<CopyArgs, String> {
     };
     let target = words.pop().unwrap_or_default();
     if words.is_empty() {
-        return Err("what is copied, and where to: two paths at least are wanted".to_owned());
+        return Err("expected at least two paths: a source and a destination".to_owned());
     }
     let mut heredocs = line.heredocs.iter();
     let sources = words.into_iter().map(|word| {
@@ -463,7 +469,7 @@ fn parse_copy(line: &Line, escape: char) -> Result<CopyArgs, String> {
             .any(|scheme| word.starts_with(scheme));
         if is_url {
             return Err(format!(
-                "{word}: addresses are not fetched: put the file into the folder, or fetch it by a RUN"
+                "{word}: URLs are not supported; add the file to the build context, or download it with RUN"
             ));
         }
         if word.starts_with("<<")

@@ -81,7 +81,7 @@ pub(super) fn logical_lines(text: &str) -> Result<(char, Vec<Line>), DockerfileE
                     return Err(DockerfileError::new(
                         number,
                         format!(
-                            "<<{0} has no end: a line that holds nothing but {0} is missing",
+                            "unterminated heredoc <<{0}: add a line that contains only {0}",
                             heredoc.name
                         ),
                     ));
@@ -124,7 +124,7 @@ fn directives(text: &str) -> Result<char, DockerfileError> {
                 "`" => Ok('`'),
                 other => Err(DockerfileError::new(
                     index + 1,
-                    format!("escape={other}: it can be \\ or `"),
+                    format!("invalid escape={other}: must be \\ or `"),
                 )),
             };
         }

@@ -21,7 +21,7 @@ pub(crate) fn name(pattern: &str) -> Result<Regex, String> {
 
 fn compile(expression: &str, pattern: &str) -> Result<Regex, String> {
     Regex::new(&format!("(?s){expression}"))
-        .map_err(|_| format!("{pattern:?} is no pattern of names"))
+        .map_err(|_| format!("invalid glob pattern {pattern:?}"))
 }
 
 /// `any` is what `*` and `?` stand for.

@@ -8,7 +8,7 @@ fn parse_kinds(text: &str) -> Vec<InstructionKind> {
 }
 
 fn parse_error(text: &str) -> (usize, String) {
-    let error = parse(text.as_bytes()).expect_err("it was taken");
+    let error = parse(text.as_bytes()).expect_err("parsing should fail");
     (error.line, error.message)
 }
 
@@ -28,7 +28,7 @@ CMD ["./hello.sh"]
 
 #[test]
 fn parses_regardless_of_encoding_and_line_endings() {
-    let whole = parse(SAMPLE.as_bytes()).expect("it is right");
+    let whole = parse(SAMPLE.as_bytes()).expect("the Dockerfile should parse");
     assert_eq!(whole.instructions.len(), 5);
     assert_eq!(whole.instructions[4].line, 8);
     assert_eq!(
@@ -55,7 +55,7 @@ fn parses_regardless_of_encoding_and_line_endings() {
         SAMPLE.to_lowercase().into_bytes(),
         marked(b"# gr\xfc\xdfe\n", SAMPLE.as_bytes()),
     ] {
-        let read = parse(&bytes).expect("it is right");
+        let read = parse(&bytes).expect("the Dockerfile should parse");
         let pairs = read.instructions.iter().zip(&whole.instructions);
         for (read, expected) in pairs {
             assert_eq!(
@@ -90,7 +90,7 @@ fn continuations_skip_comments() {
 fn heredocs_in_run_and_copy() {
     let text = "FROM a\nRUN <<EOF\na\n# b\nEOF\nRUN cat <<-X > /y\n\tz\n\tX\nCOPY <<\"ONE\" b <<TWO /to/\n$1\nONE\n$2\nTWO\n";
     let InstructionKind::Copy(copying) = &parse_kinds(text)[3] else {
-        panic!("no COPY");
+        panic!("expected a COPY instruction");
     };
     let text_of = |name: &str, content: &str, expands| Source::Text {
         name: name.into(),
@@ -115,7 +115,7 @@ fn heredocs_in_run_and_copy() {
     assert!(
         parse_error("FROM a\nRUN <<EOF\nb\n")
             .1
-            .contains("EOF is missing")
+            .contains("unterminated heredoc <<EOF")
     );
 }
 
@@ -124,16 +124,20 @@ fn errors_report_line_and_fix() {
     for (text, line, words) in [
         ("", 1, "no FROM"),
         ("# nothing\n", 1, "no FROM"),
-        ("RUN a\nFROM b", 1, "before any FROM"),
-        ("FORM a", 1, "is FROM meant?"),
-        ("FROM a\nWROKDIR /b", 2, "is WORKDIR meant?"),
-        ("FROM a\nRUN a &&\napt-get b", 3, "ends with a backslash"),
+        ("RUN a\nFROM b", 1, "must come after a FROM"),
+        ("FORM a", 1, "did you mean FROM?"),
+        ("FROM a\nWROKDIR /b", 2, "did you mean WORKDIR?"),
+        ("FROM a\nRUN a &&\napt-get b", 3, "end it with a backslash"),
         ("FROM a\nCOPY b", 2, "two paths"),
         ("FROM a\nCOPY --form=b c d", 2, "--from, --chown"),
         ("FROM a\nCOPY --chmod=u+x c d", 2, "octal"),
-        ("FROM a\nADD https://a.example/b /b", 2, "by a RUN"),
+        (
+            "FROM a\nADD https://a.example/b /b",
+            2,
+            "download it with RUN",
+        ),
         ("FROM a\nONBUILD RUN b", 2, "not supported"),
-        ("FROM a\nCMD [“./b”]", 2, "word processors"),
+        ("FROM a\nCMD [“./b”]", 2, "typographic quotes"),
         ("FROM a\nCMD ['./b']", 2, "double quotes"),
         ("FROM a\nCMD [\"b\",]", 2, "double quotes"),
         ("FROM a\nRUN --mount=type=cache,target=/c b", 2, "--mount"),
@@ -141,7 +145,7 @@ fn errors_report_line_and_fix() {
         ("FROM a\nHEALTHCHECK --interval=soon CMD b", 2, "30s"),
         ("FROM a as", 1, "AS NAME"),
         ("# escape=x\nFROM a", 1, "escape"),
-        ("FROM a\nSHELL /bin/bash", 2, "as a list"),
+        ("FROM a\nSHELL /bin/bash", 2, "JSON array"),
     ] {
         let (at, message) = parse_error(text);
         assert!(
@@ -204,11 +208,11 @@ fn variable_expansion_matches_docker() {
     }
     for (word, words) in [
         ("${X:?set it}", "X: set it"),
-        ("${A", "known are"),
-        ("${A:-b", "without its }"),
+        ("${A", "supported forms are"),
+        ("${A:-b", "missing closing }"),
         ("${}", "name"),
-        ("'a", "second"),
-        ("\"a", "second"),
+        ("'a", "missing closing"),
+        ("\"a", "missing closing"),
     ] {
         let error = of(word).expect_err(word);
         assert!(error.contains(words), "{word}: {error}");
@@ -252,14 +256,14 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn any_bytes_are_instructions_or_a_mistake_of_one_of_its_lines(bytes in any::<Vec<u8>>()) {
+    fn arbitrary_bytes_parse_or_fail_with_a_line_number(bytes in any::<Vec<u8>>()) {
         if let Err(mistake) = parse(&bytes) {
             prop_assert!(mistake.line >= 1 && !mistake.message.is_empty());
         }
     }
 
     #[test]
-    fn what_looks_like_a_dockerfile_is_read_or_refused(
+    fn dockerfile_like_input_parses_or_fails_cleanly(
         lines in prop::collection::vec("(FROM a|RUN|COPY|ENV|ARG|LABEL|HEALTHCHECK|# escape=`)?[ \t]?[\\[\\]\"'`\\\\$<>{}:=*?a-c\u{a0}-]{0,16}", 0..8)
     ) {
         let text = lines.join("\n");

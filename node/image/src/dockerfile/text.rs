@@ -11,7 +11,7 @@ pub(super) fn decode(bytes: &[u8]) -> Result<String, DockerfileError> {
         return Err(DockerfileError::new(
             1,
             format!(
-                "it has {} bytes, which is no Dockerfile: at most {MAX_BYTES} are read",
+                "the file has {} bytes; a Dockerfile can have at most {MAX_BYTES}",
                 bytes.len()
             ),
         ));
@@ -20,7 +20,7 @@ pub(super) fn decode(bytes: &[u8]) -> Result<String, DockerfileError> {
         [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => {
             return Err(DockerfileError::new(
                 1,
-                "it is saved as UTF-32: save it as UTF-8",
+                "UTF-32 is not supported; save the file as UTF-8",
             ));
         }
         [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes)?,
@@ -35,7 +35,7 @@ pub(super) fn decode(bytes: &[u8]) -> Result<String, DockerfileError> {
     match text.lines().position(|line| line.contains('\0')) {
         Some(index) => Err(DockerfileError::new(
             index + 1,
-            "a zero byte: this is no text file",
+            "unexpected NUL byte; this is not a text file",
         )),
         None => Ok(text),
     }
@@ -52,7 +52,7 @@ fn decode_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, Docker
         let Ok(character) = character else {
             return Err(DockerfileError::new(
                 text.matches('\n').count() + 1,
-                "it looks like UTF-16 and is damaged here: save it as UTF-8",
+                "invalid UTF-16; save the file as UTF-8",
             ));
         };
         text.push(character);

@@ -110,20 +110,20 @@ impl<'a> Reader<'a> {
         self.depth += 1;
         if self.depth > MAX_DEPTH {
             return Err(format!(
-                "variables within variables, more than {MAX_DEPTH} deep"
+                "variable expansions are nested more than {MAX_DEPTH} levels deep"
             ));
         }
         let mut text = String::new();
         loop {
             match self.next() {
                 None if end.is_none() => break,
-                None => return Err("a ${ without its }".to_owned()),
+                None => return Err("missing closing } in variable expansion".to_owned()),
                 found if found == end => break,
                 Some('\'') => loop {
                     match self.next() {
                         Some('\'') => break,
                         Some(character) => text.push(character),
-                        None => return Err("a ' without its second one".to_owned()),
+                        None => return Err("missing closing ' quote".to_owned()),
                     }
                 },
                 Some('"') => self.quoted(&mut text)?,
@@ -153,7 +153,7 @@ impl<'a> Reader<'a> {
                     _ => text.push(character),
                 },
                 Some(character) => text.push(character),
-                None => return Err("a \" without its second one".to_owned()),
+                None => return Err("missing closing \" quote".to_owned()),
             }
         }
     }
@@ -196,7 +196,7 @@ impl<'a> Reader<'a> {
         self.at += 1;
         let name = self.name();
         if name.is_empty() {
-            return Err("${ is followed by a variable's name and }".to_owned());
+            return Err("expected a variable name after ${".to_owned());
         }
         let value = self.lookup(&name)?;
         let colon = self.peek() == Some(':');
@@ -240,7 +240,8 @@ impl<'a> Reader<'a> {
                 pattern::replace(&value, &old, &new, all, |bytes| self.count_expansion(bytes))
             }
             _ => Err(format!(
-                "${{{name}…}}: known are ${{{name}}}, ${{{name}:-value}}, ${{{name}:+value}} and ${{{name}:?message}}"
+                "unsupported expansion ${{{name}…}}; supported forms are ${{{name}}}, ${{{name}:-value}}, \
+                 ${{{name}:+value}} and ${{{name}:?message}}"
             )),
         }
     }

@@ -63,7 +63,9 @@ pub struct Policy {
 
 /// A field of `seLinuxOptions` contains a character that is not allowed in an SELinux label.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("seLinuxOptions.{field}: {value:?} may have only letters, digits and any of {allowed:?}")]
+#[error(
+    "seLinuxOptions.{field}: {value:?} may contain only letters, digits and any of {allowed:?}"
+)]
 pub struct InvalidSeLinuxOption {
     field: &'static str,
     value: String,

@@ -30,7 +30,7 @@ fn pod_waits_for_devices_and_releases_them() {
     assert_eq!(
         harness.actions(),
         Vec::<String>::new(),
-        "they are asked for once"
+        "devices must be allocated only once"
     );
     harness.report(Report::DevicesAllocated(health(Health::Healthy)));
     assert_eq!(
@@ -47,7 +47,11 @@ fn pod_waits_for_devices_and_releases_them() {
     harness.step();
     harness.started("app", 0);
     harness.report(Report::DeviceHealth(health(Health::Unhealthy)));
-    assert_eq!(harness.actions(), Vec::<String>::new(), "it runs on");
+    assert_eq!(
+        harness.actions(),
+        Vec::<String>::new(),
+        "the pod must keep running"
+    );
     let statuses = harness.status().container_statuses.unwrap();
     let reported = statuses[0].allocated_resources_status.as_ref().unwrap();
     let device = &reported[0].resources.as_ref().unwrap()[0];
@@ -62,7 +66,7 @@ fn pod_waits_for_devices_and_releases_them() {
     harness.delete(0);
     harness.step();
     harness.exited("app", 0, 137);
-    assert_eq!(harness.actions(), ["ReturnDevices", "RemoveSandbox"]);
+    assert_eq!(harness.actions(), ["ReleaseDevices", "RemoveSandbox"]);
 }
 
 #[test]
@@ -165,9 +169,13 @@ fn device_allocation_is_exclusive() {
     let none = DeviceIds::new();
     let preferred = ["broken".to_owned(), "c".to_owned()];
     let first = ledger.allocate(&request("p1", "app", 2, &none), &preferred);
-    assert_eq!(first, Ok(ids(&["a", "c"])), "preferred, where it is free");
+    assert_eq!(
+        first,
+        Ok(ids(&["a", "c"])),
+        "a preferred device is chosen if it is free"
+    );
     let again = ledger.allocate(&request("p1", "app", 2, &none), &[]);
-    assert_eq!(again, first, "it keeps what it has");
+    assert_eq!(again, first, "a repeated request returns the same devices");
     let second = ledger.allocate(&request("p2", "app", 2, &none), &[]);
     assert_eq!(
         second.unwrap_err().to_string(),
@@ -224,7 +232,7 @@ fn device_health_follows_plugin_state() {
     assert!(ledger.expired(later(300)).is_empty());
     assert_eq!(ledger.expired(later(301)), [DONGLE]);
     ledger.remove(DONGLE);
-    assert!(ledger.manages(DONGLE), "a pod still has one");
+    assert!(ledger.manages(DONGLE), "a pod still has a device");
     assert_eq!(
         ledger
             .offer(&request("q", "app", 1, &none))

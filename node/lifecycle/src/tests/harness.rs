@@ -70,16 +70,12 @@ impl Harness {
     pub fn step(&mut self) {
         self.actions.clear();
         for round in 0.. {
-            assert!(
-                round < 20,
-                "the plan does not come to rest: {:?}",
-                self.actions
-            );
+            assert!(round < 20, "planning does not converge: {:?}", self.actions);
             let plan = decide(&self.pod, &self.runtime, self.now);
             assert_eq!(
                 plan,
                 decide(&self.pod, &self.runtime, self.now),
-                "a plan is a function"
+                "planning must be deterministic"
             );
             for action in &plan.actions {
                 self.runtime.begin(action, self.now);
@@ -193,7 +189,7 @@ impl Harness {
     /// Lets time pass to when the plan asked to be made again.
     pub fn wake(&mut self) {
         self.step();
-        self.now = self.wake_at.expect("nothing is waited for");
+        self.now = self.wake_at.expect("the plan has no wake-up time");
         self.step();
     }
 
@@ -251,7 +247,7 @@ impl Harness {
         all.into_iter()
             .find(|s| s.name == name)
             .cloned()
-            .unwrap_or_else(|| panic!("no status of {name}"))
+            .unwrap_or_else(|| panic!("no status for container {name}"))
     }
 
     pub fn waiting(&self, name: &str) -> String {
@@ -284,7 +280,7 @@ impl Harness {
 fn describe(action: &Action) -> String {
     match action {
         Action::AllocateDevices => "AllocateDevices".to_owned(),
-        Action::ReleaseDevices => "ReturnDevices".to_owned(),
+        Action::ReleaseDevices => "ReleaseDevices".to_owned(),
         Action::PrepareVolumes => "PrepareVolumes".to_owned(),
         Action::CreateSandbox => "CreateSandbox".to_owned(),
         Action::EnsureImage {
@@ -303,7 +299,7 @@ fn describe(action: &Action) -> String {
         } => format!("Probe {container} {kind:?}"),
         Action::Resize { containers, last } => {
             let names: Vec<&str> = containers.iter().map(|(name, _)| &**name).collect();
-            let rest = if *last { "and the pod" } else { "with room" };
+            let rest = if *last { "final" } else { "partial" };
             format!("Resize {} {rest}", names.join(","))
         }
         Action::Stop {
@@ -325,8 +321,8 @@ fn describe(action: &Action) -> String {
         Action::RemoveSandbox => "RemoveSandbox".to_owned(),
         Action::RemoveVolumes => "RemoveVolumes".to_owned(),
         Action::DeleteObject => "DeleteObject".to_owned(),
-        Action::RestartAll => "BeginAnew".to_owned(),
-        Action::CleanUp => "Forget".to_owned(),
+        Action::RestartAll => "RestartAll".to_owned(),
+        Action::CleanUp => "CleanUp".to_owned(),
         Action::Event(_) | Action::BackOffReported { .. } => String::new(),
     }
 }

@@ -22,7 +22,7 @@ fn read(bytes: &[u8]) -> Result<Manifest, String> {
 
 #[test]
 fn manifest_becomes_static_pod() {
-    let pod = read(YAML.as_bytes()).expect("a pod").pod;
+    let pod = read(YAML.as_bytes()).expect("a valid manifest").pod;
     assert!(manifest::is_static(&pod) && !manifest::is_mirror(&pod));
     let metadata = &pod.metadata;
     assert_eq!(metadata.name.as_deref(), Some("web-node-1"));
@@ -48,7 +48,7 @@ fn manifest_becomes_static_pod() {
 
 #[test]
 fn uid_is_independent_of_encoding() {
-    let uid = |bytes: &[u8]| read(bytes).expect("a pod").pod.metadata.uid;
+    let uid = |bytes: &[u8]| read(bytes).expect("a valid manifest").pod.metadata.uid;
     let plain = uid(YAML.as_bytes());
     let windows = format!("\u{feff}{}", YAML.replace('\n', "\r\n"));
     let wide: Vec<u8> = windows.encode_utf16().flat_map(u16::to_le_bytes).collect();
@@ -65,7 +65,7 @@ fn uid_is_independent_of_encoding() {
     }
     assert_ne!(uid(YAML.replace("nginx:1", "nginx:2").as_bytes()), plain);
     let elsewhere = manifest::read(YAML.as_bytes(), "/other", "node-1", Timestamp::UNIX_EPOCH);
-    assert_ne!(elsewhere.expect("a pod").pod.metadata.uid, plain);
+    assert_ne!(elsewhere.expect("a valid manifest").pod.metadata.uid, plain);
 }
 
 #[test]
@@ -73,11 +73,11 @@ fn invalid_manifests_are_reported() {
     let two = format!("{YAML}---\n{YAML}");
     let secret = format!("{YAML}  imagePullSecrets: [{{name: s}}]\n");
     let cases: [(&str, &str); 10] = [
-        ("", "it is empty"),
-        ("# only words\n", "it is empty"),
+        ("", "the file is empty"),
+        ("# only words\n", "the file is empty"),
         (&two, "2 objects"),
         (&secret, "may not reference secrets"),
-        ("kind: Pod\n", "no Pod of v1"),
+        ("kind: Pod\n", "expected a v1 Pod"),
         (&YAML.replace("kind: Pod", "kind: Deployment"), "Deployment"),
         (
             &YAML.replace("name: web, ", ""),
@@ -95,6 +95,6 @@ fn invalid_manifests_are_reported() {
         assert!(error.contains(expected), "{text}: {error}");
     }
     let odd = YAML.replace("spec:", "spec:\n  replica: 1");
-    let warnings = read(odd.as_bytes()).expect("a pod").warnings;
+    let warnings = read(odd.as_bytes()).expect("a valid manifest").warnings;
     assert!(warnings[0].contains("spec.replica"), "{warnings:?}");
 }

@@ -81,7 +81,7 @@ fn restart_backoff_doubles_to_five_minutes_and_resets() {
     harness.settle(|_| ());
     assert_eq!(
         harness.now, ended,
-        "ten quiet minutes earn a restart at once"
+        "the backoff must reset after ten minutes without a crash"
     );
 }
 
@@ -334,7 +334,7 @@ fn deletion_runs_hook_then_sigterm_then_sigkill() {
     harness.wake();
     assert_eq!(harness.last_actions(), ["DeleteObject"]);
     harness.report(Report::Deleted);
-    assert_eq!(harness.actions(), ["Forget"]);
+    assert_eq!(harness.actions(), ["CleanUp"]);
 }
 
 #[test]
@@ -502,7 +502,7 @@ fn transition_times_move_only_with_the_condition() {
     assert_eq!(
         harness.status(),
         first,
-        "nothing happened, so nothing is reported"
+        "the status must not change when nothing happens"
     );
 }
 

@@ -64,12 +64,12 @@ fn check_and_begin(
     now: Timestamp,
 ) -> Result<bool, TestCaseError> {
     for round in 0.. {
-        prop_assert!(round < 30, "no rest");
+        prop_assert!(round < 30, "planning does not converge");
         let plan = decide(pod, runtime, now);
         if plan.actions.is_empty() {
             prop_assert!(
                 plan.wake_at.is_none_or(|at| at > now),
-                "a plan wakes later, not now"
+                "the wake-up time must be in the future"
             );
             runtime.record_status(&plan.status);
             return Ok(false);
@@ -80,13 +80,16 @@ fn check_and_begin(
                 Action::Start {
                     container, attempt, ..
                 } => {
-                    prop_assert!(!terminating, "an ending pod starts nothing");
-                    prop_assert!(!actual.live.contains_key(container), "two of {container}");
+                    prop_assert!(!terminating, "a terminating pod must not start containers");
+                    prop_assert!(
+                        !actual.live.contains_key(container),
+                        "{container} is already running"
+                    );
                     let open = actual
                         .open
                         .iter()
                         .any(|a| matches!(a, Action::Start { container: c, .. } if c == container));
-                    prop_assert!(!open, "two starts of {container}");
+                    prop_assert!(!open, "{container} is already starting");
                     let past = actual.starts.entry(container.clone()).or_default();
                     if let (Some((_, Some(_))), Some(ended)) =
                         (past.last(), actual.ended.get(container))
@@ -108,13 +111,13 @@ fn check_and_begin(
                     actual.open.push(action.clone());
                 }
                 Action::EnsureImage { .. } | Action::CreateSandbox | Action::PrepareVolumes => {
-                    prop_assert!(!terminating, "an ending pod prepares nothing");
+                    prop_assert!(!terminating, "a terminating pod must not prepare anything");
                     actual.open.push(action.clone());
                 }
                 Action::DeleteObject | Action::CleanUp => {
                     prop_assert!(
                         actual.live.is_empty(),
-                        "deleted while {:?} live",
+                        "the pod was deleted while {:?} were running",
                         actual.live
                     );
                     runtime.begin(&action, now);
@@ -135,7 +138,7 @@ fn check_and_begin(
             if let Action::Resize { .. } = &action {
                 let open = actual.open.iter();
                 let resizes = open.filter(|it| matches!(it, Action::Resize { .. }));
-                prop_assert_eq!(resizes.count(), 1, "two at once");
+                prop_assert_eq!(resizes.count(), 1, "two resizes are in progress");
                 actual.granted = runtime.allocated.clone().unwrap_or_default();
             }
             runtime.begin(&action, now);
@@ -228,7 +231,7 @@ fn report_for(action: Action, good: bool, actual: &mut ActualState, now: Timesta
             last: good && last,
             error: (!good).then(|| "no".to_owned()),
         })),
-        other => unreachable!("{other:?} has no answer"),
+        other => unreachable!("{other:?} has no report"),
     }
 }
 

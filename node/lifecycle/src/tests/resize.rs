@@ -31,7 +31,8 @@ impl Harness {
     }
 
     fn evaluate_resize(&mut self, rejection: Option<ResizeRejection>) {
-        let requested = resize::pending_request(&self.pod, &self.runtime).expect("a wish");
+        let requested =
+            resize::pending_request(&self.pod, &self.runtime).expect("a pending resize request");
         let generation = self.pod.metadata.generation;
         self.report(Report::ResizeEvaluated {
             requested: Box::new(requested),
@@ -69,10 +70,14 @@ impl Harness {
 fn admitted_resize_applies_without_restart() {
     let mut harness = resizable_pod();
     harness.request_resize(1, requesting("2", "1Gi"));
-    assert_eq!(harness.actions(), [""; 0], "a wish alone changes nothing");
+    assert_eq!(
+        harness.actions(),
+        [""; 0],
+        "a request must have no effect until it is admitted"
+    );
     assert_eq!(harness.cpu(1), ("1".into(), "1".into()));
     harness.evaluate_resize(None);
-    assert_eq!(harness.actions(), ["Resize b and the pod"]);
+    assert_eq!(harness.actions(), ["Resize b final"]);
     assert_eq!(harness.cpu(1), ("2".into(), "1".into()));
     assert_eq!(harness.condition("PodResizeInProgress"), "True ");
     harness.resized(&[("b", 0)], true, None);
@@ -99,7 +104,7 @@ fn resize_policy_restarts_container() {
     assert_eq!(
         harness.actions(),
         [
-            "Resize  with room",
+            "Resize  partial",
             "Stop a 30 Resized",
             "Signal a SIGTERM 30"
         ]
@@ -114,14 +119,14 @@ fn resize_policy_restarts_container() {
     harness.exited("a", 0, 0);
     assert_eq!(
         harness.actions(),
-        ["Resize  and the pod", "EnsureImage a x Always"]
+        ["Resize  final", "EnsureImage a x Always"]
     );
     harness.resized(&[], true, None);
     harness.image_ready("a");
     assert_eq!(
         harness.actions(),
         ["Start a 1"],
-        "at once, whatever it ended with"
+        "the container must restart immediately, regardless of its exit code"
     );
     harness.started("a", 1);
     assert_eq!(harness.actions(), [""; 0]);
@@ -142,20 +147,20 @@ fn failed_resize_is_retried() {
     assert_eq!(harness.actions(), [""; 0]);
     assert_eq!(harness.condition("PodResizeInProgress"), "True Error");
     harness.wake();
-    assert_eq!(harness.last_actions(), ["Resize b and the pod"]);
+    assert_eq!(harness.last_actions(), ["Resize b final"]);
     harness.resized(&[], false, Some(error));
     let errors = harness
         .events()
         .iter()
         .filter(|it| it.contains("ResizeError"))
         .count();
-    assert_eq!(errors, 1, "told once");
+    assert_eq!(errors, 1, "the error must be reported once");
     // Something else is granted while the next try is under way.
     harness.wake();
     let before = harness.runtime.allocated.clone().unwrap();
     harness.request_resize(1, requesting("1", "3Gi"));
     harness.evaluate_resize(None);
-    assert_eq!(harness.actions(), [""; 0], "one after the other");
+    assert_eq!(harness.actions(), [""; 0], "resizes must not overlap");
     harness.report(Report::Resized(Box::new(Resized {
         allocation: before,
         containers: vec![("b".to_owned(), 0)],
@@ -163,7 +168,7 @@ fn failed_resize_is_retried() {
         last: true,
         error: None,
     })));
-    assert_eq!(harness.actions(), ["Resize b and the pod"]);
+    assert_eq!(harness.actions(), ["Resize b final"]);
     harness.resized(&[("b", 0)], true, None);
     assert_eq!(harness.actions(), [""; 0]);
     assert_eq!(harness.condition("PodResizeInProgress"), "");
@@ -200,7 +205,7 @@ fn resize_resumes_after_agent_restart() {
     let checkpoint = serde_json::to_string(&harness.runtime).unwrap();
     harness.runtime = serde_json::from_str(&checkpoint).unwrap();
     harness.runtime.adopt(|_, _| true);
-    assert_eq!(harness.actions(), ["Resize b and the pod"]);
+    assert_eq!(harness.actions(), ["Resize b final"]);
     harness.request_resize(1, requesting("3", "1Gi"));
     let pod = Arc::new(harness.pod.clone());
     let allocated = resize::allocated_pod(&pod, &harness.runtime);
@@ -209,7 +214,7 @@ fn resize_resumes_after_agent_restart() {
     assert_eq!(
         requests.unwrap()["cpu"].0,
         "2",
-        "what a new instance would get"
+        "a new container must get the allocated value"
     );
 }
 

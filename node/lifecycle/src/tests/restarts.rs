@@ -42,7 +42,7 @@ fn restart_all_containers_restarts_whole_pod() {
     harness.exited("app", 0, 137);
     assert_eq!(
         harness.actions(),
-        ["BeginAnew", "EnsureImage init x Always"]
+        ["RestartAll", "EnsureImage init x Always"]
     );
     assert_eq!(harness.condition("AllContainersRestarting"), "False ");
     harness.image_ready("init");

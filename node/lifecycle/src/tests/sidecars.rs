@@ -65,7 +65,7 @@ fn sidecars_stop_after_app_containers() {
     assert_eq!(
         harness.phase(),
         "Running",
-        "not before the sidecars have ended"
+        "the pod must not finish before its sidecars have exited"
     );
     assert_eq!(
         harness.last_actions(),
@@ -104,7 +104,7 @@ fn a_sidecar_gates_the_application_by_its_startup_probe_and_the_pod_by_its_readi
     assert_eq!(
         harness.last_actions(),
         ["Probe mesh Startup"],
-        "not the application"
+        "the app container must not start yet"
     );
     harness.probed("mesh", 0, ProbeKind::Startup, ProbeOutcome::Success);
     assert_eq!(

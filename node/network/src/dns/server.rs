@@ -166,7 +166,7 @@ async fn serve_udp(socket: Arc<UdpSocket>, shared: Arc<Shared>) {
             Ok(received) => received,
             Err(error) => {
                 // An ICMP error of an earlier answer; a client went away.
-                tracing::debug!(%error, "a DNS datagram could not be received");
+                tracing::debug!(%error, "failed to receive a DNS datagram");
                 continue;
             }
         };
@@ -197,7 +197,7 @@ async fn serve_udp(socket: Arc<UdpSocket>, shared: Arc<Shared>) {
 
 async fn send(socket: &UdpSocket, bytes: &[u8], client: SocketAddr) {
     if let Err(error) = socket.send_to(bytes, client).await {
-        tracing::debug!(%client, %error, "a DNS answer could not be sent");
+        tracing::debug!(%client, %error, "failed to send a DNS response");
     }
 }
 
@@ -212,12 +212,12 @@ async fn serve_tcp(listener: TcpListener, shared: Arc<Shared>) {
                 let shared = shared.clone();
                 connections.spawn(async move {
                     if let Err(error) = serve_connection(stream, &shared).await {
-                        tracing::debug!(%client, %error, "a DNS connection ended");
+                        tracing::debug!(%client, %error, "DNS TCP connection failed");
                     }
                 });
             }
             Err(error) => {
-                tracing::warn!(%error, "a DNS connection could not be accepted");
+                tracing::warn!(%error, "failed to accept a DNS connection");
                 // Out of file descriptors, most likely: let some close.
                 if connections.join_next().await.is_none() {
                     tokio::time::sleep(Duration::from_millis(100)).await;
@@ -410,7 +410,7 @@ fn encode_truncated(mut message: Message, limit: usize) -> Vec<u8> {
     let encode = |message: &Message| match message.to_vec() {
         Ok(bytes) => bytes,
         Err(error) => {
-            tracing::warn!(%error, "a DNS answer could not be encoded");
+            tracing::warn!(%error, "failed to encode a DNS response");
             let Metadata { id, op_code, .. } = message.metadata;
             let servfail = Message::error_msg(id, op_code, ResponseCode::ServFail);
             servfail.to_vec().unwrap_or_default()

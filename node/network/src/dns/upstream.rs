@@ -32,8 +32,8 @@ pub(super) async fn exchange(
         };
         match timeout(ATTEMPT_TIMEOUT, attempt).await {
             Ok(Ok(response)) => return Some(response),
-            Ok(Err(error)) => tracing::debug!(%upstream, %error, "an upstream resolver failed"),
-            Err(_) => tracing::debug!(%upstream, "an upstream resolver did not answer in time"),
+            Ok(Err(error)) => tracing::debug!(%upstream, %error, "upstream DNS query failed"),
+            Err(_) => tracing::debug!(%upstream, "upstream DNS query timed out"),
         }
     }
     None
@@ -73,7 +73,7 @@ async fn exchange_tcp(upstream: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>>
     if is_response_to(&buffer, query) {
         Ok(buffer)
     } else {
-        Err(io::Error::other("the answer is to another question"))
+        Err(io::Error::other("the response does not match the query"))
     }
 }
 

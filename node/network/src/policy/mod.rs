@@ -222,7 +222,7 @@ impl PolicyRules {
     /// Removes the tables of both families.
     pub fn clear() -> Result<(), NetworkError> {
         let both = table::REMOVE.to_owned() + &Ipv6Addr::translate_rules(table::REMOVE.to_owned());
-        nft::apply("the removal of network policies", &both)
+        nft::apply("the removal of the NetworkPolicy rules", &both)
     }
 }
 
@@ -255,7 +255,7 @@ fn update_elements<A: Address>(
     match elements::change::<A>(table::TABLE, &removed, &added) {
         Ok(()) => Some(report),
         Err(error) => {
-            tracing::warn!(%error, "network policies are written anew: the kernel refused a change to them");
+            tracing::warn!(%error, "failed to update NetworkPolicy sets, rebuilding the table");
             None
         }
     }
@@ -265,7 +265,7 @@ fn rebuild<A: Address>(
     rules: &str,
     elements: &BTreeMap<Key<A>, Option<usize>>,
 ) -> Result<PolicyReport, NetworkError> {
-    nft::apply("network policies", &table::script(rules, elements))?;
+    nft::apply("the NetworkPolicy rules", &table::script(rules, elements))?;
     Ok(PolicyReport {
         added: elements.len(),
         removed: 0,

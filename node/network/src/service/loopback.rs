@@ -24,7 +24,7 @@ pub(super) fn enable<A: Address, R: Borrow<ServiceRule<A>>>(rules: &[R]) {
     if !pods.is_empty()
         && let Err(error) = set_route_localnet(&pods)
     {
-        tracing::warn!(%error, "ports of pods are not served at 127.0.0.1");
+        tracing::warn!(%error, "failed to enable route_localnet; host ports are not reachable on 127.0.0.1");
     }
 }
 

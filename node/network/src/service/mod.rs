@@ -216,7 +216,7 @@ impl<A: Address> ServiceRules<A> {
                 elements::change::<A>(TABLE, &encode_elements(removed), &encode_elements(added))
         {
             // Somebody else changed the table, most likely.
-            tracing::warn!(%error, "service rules are rebuilt: the kernel refused a change to them");
+            tracing::warn!(%error, "failed to update Service maps, rebuilding the table");
             return self.rebuild(desired);
         }
         let mut report = SyncReport {
@@ -237,7 +237,7 @@ impl<A: Address> ServiceRules<A> {
         let chains = Chains::for_all(elements.values().filter_map(Value::chain));
         let apply = |affinity: &str| {
             let script = table::script(&self.config, &chains, elements, guards, affinity);
-            nft::apply("the service rules", &script)
+            nft::apply("the Service rules", &script)
         };
         let sticky = elements
             .keys()
@@ -249,7 +249,7 @@ impl<A: Address> ServiceRules<A> {
         match apply(&affinity) {
             // Clients that meet another endpoint are better off than all without services.
             Err(error) if !affinity.is_empty() => {
-                tracing::warn!(%error, "clients' affinity to endpoints is forgotten");
+                tracing::warn!(%error, "failed to restore session affinity entries, discarding them");
                 apply("")?;
             }
             applied => applied?,
@@ -304,7 +304,7 @@ impl<A: Address> ServiceRules<A> {
         match conntrack::delete_stale_udp(stale) {
             Ok(count) => report.flushed_flows = count,
             Err(error) => {
-                tracing::warn!(%error, "UDP clients may keep talking to endpoints that are gone");
+                tracing::warn!(%error, "failed to delete stale UDP conntrack entries; clients may keep sending to removed endpoints");
                 report.flush_failed = Some(error.to_string());
             }
         }
@@ -315,7 +315,7 @@ impl ServiceRules {
     /// Removes the tables of both families; established connections go on.
     pub fn clear() -> Result<(), NetworkError> {
         let both = table::REMOVE.to_owned() + &Ipv6Addr::translate_rules(table::REMOVE.to_owned());
-        nft::apply("the removal of the service rules", &both)
+        nft::apply("the removal of the Service rules", &both)
     }
 }
 

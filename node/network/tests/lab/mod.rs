@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use trireme_network::{Cidr, PodNetwork, PodNetworkConfig, run_in, topology};
 
-pub const PATIENCE: Duration = Duration::from_secs(20);
+pub const IO_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub fn cidr(text: &str) -> Cidr {
     text.parse().unwrap()
@@ -195,8 +195,8 @@ pub fn serve_udp(namespace: &Path, port: u16, name: &'static str) {
 pub fn call(namespace: &Path, address: &str, port: u16) -> std::io::Result<(String, String)> {
     let address = SocketAddr::new(address.parse().unwrap(), port);
     run_in(namespace, || {
-        let mut stream = TcpStream::connect_timeout(&address, PATIENCE)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        let mut stream = TcpStream::connect_timeout(&address, IO_TIMEOUT)?;
+        stream.set_read_timeout(Some(IO_TIMEOUT))?;
         let mut text = String::new();
         stream.read_to_string(&mut text)?;
         let (name, client) = text.split_once(' ').unwrap();

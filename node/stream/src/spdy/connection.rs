@@ -101,7 +101,7 @@ impl Connection {
                     entry.window.wake();
                 }
                 if let Err(error) = result {
-                    tracing::debug!(%error, "a SPDY connection ended");
+                    tracing::debug!(%error, "SPDY connection failed");
                 }
             };
             let writer = write_frames(output, queued, &streams, &disconnected);
@@ -189,7 +189,7 @@ async fn write_frames(
     }
     .await;
     if let Err(error) = result {
-        tracing::debug!(%error, "a SPDY connection could not be written to");
+        tracing::debug!(%error, "failed to write to a SPDY connection");
         disconnected.cancel();
     }
 }
@@ -228,7 +228,7 @@ impl FrameReader {
                 } => {
                     if length > MAX_CONTROL_BYTES || !is_supported(version) {
                         return self
-                            .fail("a control frame is too long or not of SPDY/3")
+                            .fail("control frame is too long or has an unsupported SPDY version")
                             .await;
                     }
                     let mut body = vec![0; length];
@@ -305,19 +305,21 @@ impl FrameReader {
             let bytes = body.get(at..at + 4).and_then(|bytes| bytes.try_into().ok());
             bytes
                 .map(u32::from_be_bytes)
-                .ok_or_else(|| format!("a control frame of type {kind} is cut short"))
+                .ok_or_else(|| format!("truncated control frame of type {kind}"))
         };
         match kind {
             SYN_STREAM => {
                 let stream = number(0)? & 0x7fff_ffff;
-                let block = body.get(10..).ok_or("a SYN_STREAM frame is cut short")?;
+                let block = body.get(10..).ok_or("truncated SYN_STREAM frame")?;
                 // Decoded whether accepted or not: all blocks are one stream.
                 let headers = self
                     .headers
                     .decode(block)
                     .map_err(|error| error.to_string())?;
                 if stream.is_multiple_of(2) || stream <= self.last_stream {
-                    return Err(format!("stream {stream} is not a new one of the client's"));
+                    return Err(format!(
+                        "invalid stream ID {stream}: client stream IDs must be odd and increasing"
+                    ));
                 }
                 self.last_stream = stream;
                 if lock(&self.streams).len() >= MAX_STREAMS {
@@ -397,7 +399,7 @@ impl FrameReader {
             }
             // HEADERS, NOOP and what later versions may bring.
             8 => {
-                let block = body.get(4..).ok_or("a HEADERS frame is cut short")?;
+                let block = body.get(4..).ok_or("truncated HEADERS frame")?;
                 self.headers
                     .decode(block)
                     .map_err(|error| error.to_string())?;

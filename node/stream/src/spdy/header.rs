@@ -89,11 +89,11 @@ pub(crate) type Headers = Vec<(String, String)>;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum HeaderError {
-    #[error("a header block cannot be decompressed: {0}")]
+    #[error("failed to decompress a header block: {0}")]
     Compression(String),
     #[error("a header block is longer than {MAX_BLOCK_BYTES} bytes")]
     TooLong,
-    #[error("a header block is cut short")]
+    #[error("truncated header block")]
     Short,
 }
 

@@ -39,13 +39,13 @@ fn operator(text: &str) -> Result<(Segment, &str), String> {
         .ok_or_else(|| format!("no closing % after {text:?}"))?;
     let (name, mut rest) = text.split_at(name_end);
     if name.is_empty() {
-        return Err(format!("an operator's name is missing before {rest:?}"));
+        return Err(format!("missing operator name before {rest:?}"));
     }
     let mut argument = None;
     if let Some(inner) = rest.strip_prefix('(') {
         let end = inner
             .find(')')
-            .ok_or_else(|| format!("no ) after {name}("))?;
+            .ok_or_else(|| format!("missing closing parenthesis after {name}("))?;
         argument = Some(&inner[..end]);
         rest = &inner[end + 1..];
     }
@@ -57,7 +57,7 @@ fn operator(text: &str) -> Result<(Segment, &str), String> {
         max_length = Some(
             inner[..end]
                 .parse::<usize>()
-                .map_err(|_| format!("length {:?} of {name} is no number", &inner[..end]))?,
+                .map_err(|_| format!("length {:?} of {name} is not a number", &inner[..end]))?,
         );
         rest = &inner[end..];
     }
@@ -78,7 +78,7 @@ fn operator_by_name(name: &str, argument: Option<&str>) -> Result<Operator, Stri
     let headers = || -> Result<(Arc<str>, Option<Arc<str>>), String> {
         let argument = argument
             .filter(|argument| !argument.is_empty())
-            .ok_or_else(|| format!("{name} needs a header's name in parentheses"))?;
+            .ok_or_else(|| format!("{name} requires a header name in parentheses"))?;
         let lower = argument.to_ascii_lowercase();
         Ok(match lower.split_once('?') {
             Some((main, other)) => (Arc::from(main), Some(Arc::from(other))),

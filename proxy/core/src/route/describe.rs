@@ -9,7 +9,7 @@ use crate::config::{
 /// What a string must do, after "must".
 fn string(matcher: &StringMatcher) -> String {
     let case = if matcher.ignore_case {
-        " in any case"
+        " (case-insensitive)"
     } else {
         ""
     };
@@ -23,7 +23,7 @@ fn string(matcher: &StringMatcher) -> String {
 }
 
 fn presence(present: bool) -> String {
-    if present { "be there" } else { "be absent" }.to_owned()
+    if present { "be present" } else { "be absent" }.to_owned()
 }
 
 /// What a path must do.
@@ -44,7 +44,7 @@ pub fn header(matcher: &HeaderMatcher) -> String {
     let description = match &matcher.matcher {
         HeaderMatch::Present(present) => presence(*present),
         HeaderMatch::String(matcher) => string(matcher),
-        HeaderMatch::Range { start, end } => format!("be a number from {start} to below {end}"),
+        HeaderMatch::Range { start, end } => format!("be a number in the range [{start}, {end})"),
     };
     format!("{}{description}", if matcher.invert { "not " } else { "" })
 }

@@ -77,7 +77,7 @@ pub fn explain_with(
         trace.add(
             format!("route configuration {}", configuration.name),
             format!(
-                "no virtual host has the authority {:?}: 404",
+                "no virtual host matches the authority {:?}: 404",
                 head.authority()
             ),
             None,
@@ -86,13 +86,13 @@ pub fn explain_with(
     };
     trace.add(
         format!("virtual host {}", host.name),
-        format!("has the authority {:?}", head.authority()),
+        format!("matches the authority {:?}", head.authority()),
         host.origin.as_ref(),
     );
     if matches!(lookup, Lookup::NeedsTls(_)) {
         trace.add(
             format!("virtual host {}", host.name),
-            "wants TLS: redirected to https".to_owned(),
+            "requires TLS: redirected to https".to_owned(),
             host.origin.as_ref(),
         );
         return (lookup, trace);
@@ -124,19 +124,21 @@ pub fn explain_with(
 
 fn matched(route: &Route, lookup: &Lookup, head: &RequestHead) -> String {
     match &route.action {
-        RouteAction::Direct(direct) => format!("matches: answers {}", direct.status.as_u16()),
+        RouteAction::Direct(direct) => format!("matches: responds with {}", direct.status.as_u16()),
         RouteAction::Redirect(redirect) => {
             format!("matches: redirects with {}", redirect.status.as_u16())
         }
-        RouteAction::NonForwarding => "matches: nothing to forward to, 503".to_owned(),
+        RouteAction::NonForwarding => "matches: non-forwarding action, 503".to_owned(),
         RouteAction::Forward(_) => {
             let Lookup::Found(matched_route) = lookup else {
                 return "matches".to_owned();
             };
-            let cluster = matched_route.cluster(head).unwrap_or("(no cluster named)");
+            let cluster = matched_route
+                .cluster(head)
+                .unwrap_or("(cluster header is missing)");
             match matched_route.weighted() {
                 Some(weighted) => {
-                    format!("matches: cluster {cluster}, of weight {}", weighted.weight)
+                    format!("matches: cluster {cluster}, weight {}", weighted.weight)
                 }
                 None => format!("matches: cluster {cluster}"),
             }
@@ -162,7 +164,7 @@ fn mismatch(
         && !fraction.covers(random_value)
     {
         return Some(format!(
-            "not in the share of {} of {}",
+            "not in the selected fraction of requests ({} of {})",
             fraction.numerator, fraction.denominator
         ));
     }
@@ -170,12 +172,12 @@ fn mismatch(
         let value = metadata.get(&matcher.filter, &matcher.path);
         let value = value.map_or_else(|| "absent".to_owned(), ToString::to_string);
         return Some(format!(
-            "{} is {value}, which it does not take",
+            "metadata {} is {value}, which does not match",
             matcher.path.join(".")
         ));
     }
     if matches.grpc && !head.is_grpc() {
-        return Some("is not gRPC".to_owned());
+        return Some("is not a gRPC request".to_owned());
     }
     if let Some(matcher) = matches
         .headers

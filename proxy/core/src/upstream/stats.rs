@@ -22,44 +22,44 @@ macro_rules! counters {
 }
 
 counters! {
-    upstream_rq_total "Attempts that got a connection.";
-    upstream_rq_completed "Requests answered, by hosts or here.";
+    upstream_rq_total "Attempts that were assigned to a connection.";
+    upstream_rq_completed "Requests that got a response, from a host or as a local reply.";
     upstream_rq_pending_total "Requests that waited for a connection.";
-    upstream_rq_pending_overflow "Requests refused by the limit of waiting ones.";
-    upstream_rq_active_overflow "Requests refused by the limit of requests.";
-    upstream_rq_pending_failure_eject "Waiting requests failed by a connection that failed.";
-    upstream_rq_cancelled "Waiting requests cancelled.";
-    upstream_rq_timeout "Requests that reached their timeout.";
-    upstream_rq_per_try_timeout "Attempts that reached their timeout.";
-    upstream_rq_per_try_idle_timeout "Attempts that were silent for too long.";
-    upstream_rq_max_duration_reached "Attempts that lasted too long.";
+    upstream_rq_pending_overflow "Requests rejected by the `max_pending_requests` circuit breaker.";
+    upstream_rq_active_overflow "Requests rejected by the `max_requests` circuit breaker.";
+    upstream_rq_pending_failure_eject "Pending requests that failed because a connection failed.";
+    upstream_rq_cancelled "Pending requests that were cancelled.";
+    upstream_rq_timeout "Requests that reached the route timeout.";
+    upstream_rq_per_try_timeout "Attempts that reached the per-try timeout.";
+    upstream_rq_per_try_idle_timeout "Attempts that reached the per-try idle timeout.";
+    upstream_rq_max_duration_reached "Attempts that reached the maximum stream duration.";
     upstream_rq_rx_reset "Attempts reset by hosts.";
-    upstream_rq_tx_reset "Attempts reset here.";
+    upstream_rq_tx_reset "Attempts reset by the proxy.";
     upstream_rq_retry "Retries.";
-    upstream_rq_retry_success "Retries that were the last and needed no other.";
-    upstream_rq_retry_overflow "Retries refused by limit or budget.";
-    upstream_rq_retry_limit_exceeded "Requests whose retries were used up.";
-    upstream_rq_retry_backoff_exponential "Retries after an exponential back-off.";
-    upstream_rq_retry_backoff_ratelimited "Retries when the response said.";
-    retry_or_shadow_abandoned "Requests too large to keep for retries or mirrors.";
+    upstream_rq_retry_success "Retries whose result needed no further retry.";
+    upstream_rq_retry_overflow "Retries rejected by the circuit breaker or the retry budget.";
+    upstream_rq_retry_limit_exceeded "Requests that exhausted their retries.";
+    upstream_rq_retry_backoff_exponential "Retries with exponential backoff.";
+    upstream_rq_retry_backoff_ratelimited "Retries whose backoff came from a response header.";
+    retry_or_shadow_abandoned "Requests too large to buffer for retries or mirrors.";
     upstream_cx_total "Connections.";
-    upstream_cx_overflow "Connections not opened because of the limit.";
-    upstream_cx_none_healthy "Requests without a host to choose.";
-    upstream_cx_connect_fail "Connections that failed.";
-    upstream_cx_connect_timeout "Connections that took too long.";
-    lb_healthy_panic "Choices among all hosts for want of healthy ones.";
-    lb_recalculate_zone_structures "Rebuilds of the balancer.";
-    lb_subsets_fallback "Choices by a subset's fallback.";
-    lb_subsets_selected "Choices within a subset.";
-    upstream_rq_drop_overload "Requests dropped because the control plane asked.";
-    ratelimit_ok = "ratelimit.ok" "Requests that the rate limit service let pass.";
-    ratelimit_over_limit = "ratelimit.over_limit" "Requests that it refused.";
-    ratelimit_error = "ratelimit.error" "Requests of which it did not say.";
-    ratelimit_failure_mode_allowed = "ratelimit.failure_mode_allowed" "Of those, requests that went on.";
-    upstream_rq_2xx "Answers 200 to 299.";
-    upstream_rq_3xx "Answers 300 to 399.";
-    upstream_rq_4xx "Answers 400 to 499.";
-    upstream_rq_5xx "Answers 500 to 599.";
+    upstream_cx_overflow "Connection attempts that reached the connection circuit breaker.";
+    upstream_cx_none_healthy "Requests for which no host was available.";
+    upstream_cx_connect_fail "Connection attempts that failed.";
+    upstream_cx_connect_timeout "Connection attempts that timed out.";
+    lb_healthy_panic "Host selections in panic mode.";
+    lb_recalculate_zone_structures "Rebuilds of the load balancer.";
+    lb_subsets_fallback "Host selections that used the subset fallback policy.";
+    lb_subsets_selected "Host selections within a matching subset.";
+    upstream_rq_drop_overload "Requests dropped because of `drop_overloads` from the control plane.";
+    ratelimit_ok = "ratelimit.ok" "Requests that the rate limit service allowed.";
+    ratelimit_over_limit = "ratelimit.over_limit" "Requests that the rate limit service rejected.";
+    ratelimit_error = "ratelimit.error" "Failed calls to the rate limit service.";
+    ratelimit_failure_mode_allowed = "ratelimit.failure_mode_allowed" "Requests allowed although the call to the rate limit service failed.";
+    upstream_rq_2xx "Responses with a 2xx status.";
+    upstream_rq_3xx "Responses with a 3xx status.";
+    upstream_rq_4xx "Responses with a 4xx status.";
+    upstream_rq_5xx "Responses with a 5xx status.";
 }
 
 impl ClusterStats {

@@ -111,7 +111,7 @@ fn ring_hash_and_maglev_match_envoy() {
                         Nanos::ZERO,
                         &mut rng,
                     )
-                    .expect("a host");
+                    .expect("a host should be selected");
                 char::from(b'0' + u8::try_from(host.address.port() - 19_301).expect("small"))
             })
             .collect();
@@ -150,7 +150,7 @@ fn weighted_round_robin_matches_envoy() {
             .map(|_| {
                 let host = cluster
                     .choose(&LbContext::default(), Nanos::ZERO, &mut rng)
-                    .expect("a host");
+                    .expect("a host should be selected");
                 char::from(b'0' + u8::try_from(host.address.port() - 19_301).expect("small"))
             })
             .collect();
@@ -184,7 +184,7 @@ proptest! {
         let mut edf = Edf::new(weights.iter().map(|weight| f64::from(*weight)));
         let mut counts = vec![0u32; weights.len()];
         for turn in 1..=sum * 3 {
-            let index = edf.next(|index| f64::from(weights[index as usize])).expect("never empty");
+            let index = edf.next(|index| f64::from(weights[index as usize])).expect("schedule should not be empty");
             counts[index as usize] += 1;
             for (count, weight) in counts.iter().zip(&weights) {
                 let due = f64::from(turn) * f64::from(*weight) / f64::from(sum);
@@ -204,7 +204,7 @@ proptest! {
         let mut late = Edf::with_picks(&weights, turns);
         let mut counts = vec![0u64; weights.len()];
         for _ in 0..sum * 2 {
-            counts[late.next(|index| weights[index as usize]).expect("never empty") as usize] += 1;
+            counts[late.next(|index| weights[index as usize]).expect("schedule should not be empty") as usize] += 1;
         }
         for (count, weight) in counts.iter().zip(&weights) {
             prop_assert!(count.abs_diff(*weight as u64 * 2) <= 1, "{counts:?} for {weights:?}");
@@ -246,8 +246,8 @@ proptest! {
         let mut moved = 0;
         for key in &keys {
             let choice = LbContext { hash: Some(*key), ..LbContext::default() };
-            let before = all.choose(&choice, Nanos::ZERO, &mut rng(0)).expect("a host").address;
-            let after = fewer.choose(&choice, Nanos::ZERO, &mut rng(0)).expect("a host").address;
+            let before = all.choose(&choice, Nanos::ZERO, &mut rng(0)).expect("a host should be selected").address;
+            let after = fewer.choose(&choice, Nanos::ZERO, &mut rng(0)).expect("a host should be selected").address;
             if before != address(gone) && before != after {
                 moved += 1;
             }
@@ -389,7 +389,7 @@ fn tally(cluster: &ClusterState, requests: u32, seed: u64) -> BTreeMap<SocketAdd
     for _ in 0..requests {
         let host = cluster
             .choose(&LbContext::default(), Nanos::ZERO, &mut rng)
-            .expect("a host");
+            .expect("a host should be selected");
         *counts.entry(host.address).or_insert(0) += 1;
     }
     counts
@@ -419,7 +419,12 @@ fn least_request_picks_two_with_replacement() {
         lb: LbPolicy::LeastRequest(LeastRequest::default()),
         ..cluster("c", 2)
     });
-    let busy = cluster.members.iter().next().expect("a host").clone();
+    let busy = cluster
+        .members
+        .iter()
+        .next()
+        .expect("cluster should have a host")
+        .clone();
     let _held = ActiveRequest::new(&busy);
     let counts = tally(&cluster, 10_000, 5);
     let chi = chi_squared(&counts, &[(address(1), 0.25), (address(2), 0.75)]);
@@ -437,7 +442,12 @@ fn weighted_least_request_accounts_for_active_requests() {
     let counts = tally(&cluster, 9_000, 5);
     assert!(counts[&address(1)].abs_diff(6_000) <= 1, "{counts:?}");
     // With three requests under way the heavier host counts half as much as the other.
-    let heavy = cluster.members.iter().next().expect("a host").clone();
+    let heavy = cluster
+        .members
+        .iter()
+        .next()
+        .expect("cluster should have a host")
+        .clone();
     let _held: Vec<_> = (0..3).map(|_| ActiveRequest::new(&heavy)).collect();
     let counts = tally(&cluster, 9_000, 5);
     let share = f64::from(counts[&address(1)]) / 9_000.0;
@@ -592,7 +602,7 @@ fn maglev_is_even() {
         };
         let host = cluster
             .choose(&choice, Nanos::ZERO, &mut rng)
-            .expect("a host");
+            .expect("a host should be selected");
         *counts.entry(host.address).or_insert(0u32) += 1;
     }
     let shares: Vec<_> = (1..=10).map(|n| (address(n), 0.1)).collect();

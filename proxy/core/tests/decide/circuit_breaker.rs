@@ -104,17 +104,22 @@ fn third_request_overflows_one_connection_and_one_pending() {
         max_pending_requests: 1,
         ..Threshold::default()
     });
-    let host = cluster.members.iter().next().expect("a host").clone();
+    let host = cluster
+        .members
+        .iter()
+        .next()
+        .expect("cluster should have a host")
+        .clone();
     let mut pool = PoolView::default();
     let Admission::Wait(first, Some(connection)) = admit(&cluster, &host, Priority::Default, pool)
     else {
-        panic!("the first waits for a connection of its own");
+        panic!("the first request should be queued and open a connection");
     };
     // Connected: the request has it, the next waits and opens none.
     drop(first);
     pool.connections = 1;
     let Admission::Wait(second, None) = admit(&cluster, &host, Priority::Default, pool) else {
-        panic!("the second waits for the first's connection");
+        panic!("the second request should be queued without opening a connection");
     };
     pool.pending = 1;
     assert!(matches!(
@@ -138,12 +143,17 @@ fn pool_without_connections_may_exceed_limit() {
         max_connections: 0,
         ..Threshold::default()
     });
-    let host = cluster.members.iter().next().expect("a host").clone();
+    let host = cluster
+        .members
+        .iter()
+        .next()
+        .expect("cluster should have a host")
+        .clone();
     let mut pool = PoolView::default();
     let Admission::Wait(_first, Some(_connection)) =
         admit(&cluster, &host, Priority::Default, pool)
     else {
-        panic!("the first opens a connection");
+        panic!("the first request should open a connection");
     };
     pool = PoolView {
         connecting_capacity: 1,

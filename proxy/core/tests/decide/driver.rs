@@ -21,15 +21,15 @@ use trireme_proxy_core::head::RequestHead;
 use trireme_proxy_core::headers::Headers;
 use trireme_proxy_core::retry_backoff::ResetReason;
 use trireme_proxy_core::upstream::{
-    Admission, ClusterState, ConnectionPermit as Place, Host, Lease, LiveConfig, PendingPermit,
-    PoolView, admit, attach, connect,
+    Admission, ClusterState, ConnectionPermit as PoolConnection, Host, Lease, LiveConfig,
+    PendingPermit, PoolView, admit, attach, connect,
 };
 
 /// Where a request's attempt is.
 enum Attempt {
     None,
     Waiting(PendingPermit),
-    Active(Place),
+    Active(PoolConnection),
 }
 
 /// One request.
@@ -52,8 +52,8 @@ pub struct Request {
 
 #[derive(Default)]
 struct Pool {
-    connecting: Vec<Place>,
-    idle: Vec<Place>,
+    connecting: Vec<PoolConnection>,
+    idle: Vec<PoolConnection>,
     active: u32,
     waiting: VecDeque<usize>,
 }
@@ -373,7 +373,7 @@ impl Driver {
                     let tracked = &mut self.requests[request];
                     assert!(
                         matches!(tracked.attempt, Attempt::None),
-                        "one attempt at a time"
+                        "at most one attempt may be in flight"
                     );
                     tracked.host = Some((attempt.cluster.clone(), attempt.host.clone()));
                     tracked.attempts.push(host);
@@ -386,9 +386,14 @@ impl Driver {
                     self.requests[request].replies.push(reply);
                 }
                 Effect::Forward => {
-                    let head = head.expect("only in answer to a head").clone();
+                    let head = head
+                        .expect("Forward must only follow a response head")
+                        .clone();
                     let tracked = &mut self.requests[request];
-                    assert!(tracked.forwarded.is_none(), "one answer");
+                    assert!(
+                        tracked.forwarded.is_none(),
+                        "a request must get at most one response"
+                    );
                     tracked.forwarded = Some(head);
                 }
                 Effect::ResetDownstream => self.requests[request].resets += 1,
@@ -437,7 +442,7 @@ impl Driver {
         let current = self
             .live
             .cluster(&cluster.config.name, self.now)
-            .expect("a request's cluster is in the configuration");
+            .expect("the request's cluster should be in the configuration");
         let configured = current.endpoints().is_some_and(|endpoints| {
             endpoints.localities.iter().any(|slot| {
                 let here = |endpoint: &trireme_proxy_core::config::Endpoint| {
@@ -446,7 +451,7 @@ impl Driver {
                 slot.endpoints.iter().any(here)
             })
         });
-        assert!(configured, "a request began on a host that is gone");
+        assert!(configured, "an attempt started on a removed host");
         assert!(
             current.members.iter().all(|host| !host.is_healthy()) || {
                 // Panic aside, only healthy hosts.
@@ -457,7 +462,7 @@ impl Driver {
                     .count();
                 host.is_healthy() || 2 * healthy < current.members.len()
             },
-            "a request began on an unhealthy host without panic"
+            "an attempt started on an unhealthy host outside panic mode"
         );
         let tracked = &self.requests[request];
         let avoids = tracked
@@ -471,16 +476,19 @@ impl Driver {
                 .members
                 .iter()
                 .any(|other| other.is_healthy() && !tried(other));
-            assert!(!untried, "a retry went to a host already tried");
+            assert!(!untried, "a retry used a previously attempted host");
         }
     }
 
     fn check(&self, request: usize) {
         let tracked = &self.requests[request];
         let responses = tracked.replies.len() + usize::from(tracked.forwarded.is_some());
-        assert!(responses <= 1, "one answer");
+        assert!(responses <= 1, "a request must get at most one response");
         if tracked.exchange.is_done() {
-            assert!(responses == 1 || tracked.disconnected, "an answer");
+            assert!(
+                responses == 1 || tracked.disconnected,
+                "a finished request must have a response"
+            );
             assert!(tracked.resets == 0 || tracked.forwarded.is_some());
         }
         let policy = tracked
@@ -490,7 +498,7 @@ impl Driver {
             .map_or(0, |policy| policy.num_retries as usize);
         assert!(
             tracked.attempts.len() <= policy + 1,
-            "retries within the policy"
+            "retries must stay within the policy"
         );
         self.check_limits();
     }
@@ -519,7 +527,7 @@ impl Driver {
                 let view = pool.view();
                 assert!(
                     view.connections <= max(Resource::Connections).max(1),
-                    "one pool's connections"
+                    "a pool exceeded the connection limit"
                 );
             }
         }
@@ -546,7 +554,7 @@ impl Driver {
                 assert_eq!(
                     cluster.breaker.current(Priority::Default, resource),
                     0,
-                    "{resource:?} left over"
+                    "{resource:?} permits leaked"
                 );
             }
             for host in cluster.members.iter() {

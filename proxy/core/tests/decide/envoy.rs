@@ -289,7 +289,7 @@ fn format_response(driver: &Driver, request: usize) -> String {
             String::from_utf8_lossy(&reply.body).into_owned(),
         ),
         (None, Some(head)) => (head.status, &head.headers, String::new()),
-        (None, None) => panic!("no answer to request {request}"),
+        (None, None) => panic!("request {request} got no response"),
     };
     let mut lines: Vec<String> = headers
         .iter()
@@ -577,7 +577,7 @@ fn generated_hash_cookie_matches_envoy() {
     let head = driver.requests[request]
         .forwarded
         .as_ref()
-        .expect("passed on");
+        .expect("response should be forwarded");
     let cookie = head.headers["set-cookie"].to_str().expect("text");
     let (value, rest) = cookie.split_once(';').expect("attributes");
     assert_eq!(rest, " Max-Age=60; Path=/p; HttpOnly");
@@ -594,7 +594,7 @@ fn generated_hash_cookie_matches_envoy() {
         !driver.requests[request]
             .forwarded
             .as_ref()
-            .expect("passed on")
+            .expect("response should be forwarded")
             .headers
             .contains_key("set-cookie")
     );

@@ -74,7 +74,7 @@ fn retries_visit_every_host_once() {
         .live
         .in_use()
         .next()
-        .expect("in use")
+        .expect("the cluster should be in use")
         .stats
         .iter()
         .collect();
@@ -101,7 +101,7 @@ fn last_response_is_forwarded_when_retries_are_exhausted() {
         tracked
             .forwarded
             .as_ref()
-            .expect("passed on")
+            .expect("response should be forwarded")
             .headers
             .contains_key("x-from")
     );
@@ -119,14 +119,20 @@ fn backoff_doubles_up_to_the_maximum() {
         for (bound, seen) in bounds.iter().zip(&mut greatest) {
             driver.respond(request, 500, &[], true);
             let deadline = driver.requests[request].exchange.deadline();
-            let wait = deadline.expect("a back-off").since(driver.now).as_millis();
-            assert!(wait < *bound, "{wait} of {bound}");
+            let wait = deadline
+                .expect("a retry should be in backoff")
+                .since(driver.now)
+                .as_millis();
+            assert!(wait < *bound, "backoff {wait} is not below {bound}");
             *seen = (*seen).max(wait);
             driver.advance(Duration::from_millis(250));
         }
     }
     for (bound, seen) in bounds.iter().zip(greatest) {
-        assert!(seen > bound * 9 / 10, "{seen} of {bound} in 200 draws");
+        assert!(
+            seen > bound * 9 / 10,
+            "the longest of 200 backoffs was {seen}, far below the bound {bound}"
+        );
     }
 }
 

@@ -88,7 +88,7 @@ pub fn routes(virtual_hosts: Vec<VirtualHost>) -> RouteConfiguration {
         virtual_hosts,
         ..RouteParts::default()
     })
-    .expect("a valid route configuration")
+    .expect("route configuration should be valid")
 }
 
 /// A snapshot of clusters and the route configuration `routes`.

@@ -40,7 +40,7 @@ fn operators_render_like_envoy() {
     }
     let mut out = String::new();
     Format::parse(DEFAULT_ACCESS_LOG)
-        .expect("the default format")
+        .expect("the default format should parse")
         .write(&info, "-", &mut out);
     assert_eq!(
         out,

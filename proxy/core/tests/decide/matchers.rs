@@ -5,7 +5,7 @@ use trireme_proxy_core::config::{Cidr, PortRanges, Regex};
 #[test]
 fn cidr_contains_addresses_in_range() {
     let cidr = |text: &str| {
-        let (address, bits) = text.split_once('/').expect("a prefix");
+        let (address, bits) = text.split_once('/').expect("CIDR should contain a slash");
         Cidr {
             address: address.parse().expect("valid"),
             bits: bits.parse().expect("valid"),
@@ -45,5 +45,8 @@ fn substitutions_follow_re2_syntax() {
     assert_eq!(regex("a").replace_all("banana", "o"), "bonono");
     assert_eq!(regex("x").replace_all("banana", "o"), "banana");
     assert!(Regex::new("(").is_err());
-    assert!(Regex::new("(a{1000}){1000}").is_err(), "too large");
+    assert!(
+        Regex::new("(a{1000}){1000}").is_err(),
+        "the pattern should exceed the size limit"
+    );
 }

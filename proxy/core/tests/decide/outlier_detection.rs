@@ -35,7 +35,7 @@ fn fail(cluster: &ClusterState, host: &Arc<Host>, times: u32, now: Nanos) -> Opt
 fn sweep(cluster: &ClusterState, now: Nanos) -> Vec<EjectionEvent> {
     cluster
         .detector()
-        .expect("detection is on")
+        .expect("outlier detection should be enabled")
         .sweep(now, &mut rng(0))
 }
 
@@ -334,7 +334,7 @@ proptest! {
                         prop_assert!(100 * ejected <= cap as usize * all.len());
                     }
                     for (host, was) in all.iter().zip(before) {
-                        prop_assert!(!was || host.is_ejected(), "returned between sweeps");
+                        prop_assert!(!was || host.is_ejected(), "a host was un-ejected between sweeps");
                     }
                 }
                 Step::Succeed(host) => {

@@ -68,7 +68,11 @@ fn ejections_are_capped(_seed: u64) -> bool {
 /// Whether a host stays out until a sweep.
 fn unejection_waits_for_sweep(_seed: u64) -> bool {
     let cluster = cluster_with_detection(10);
-    let host = cluster.members.iter().next().expect("a host");
+    let host = cluster
+        .members
+        .iter()
+        .next()
+        .expect("cluster should have a host");
     cluster.report(host, Outcome::Status(500), Nanos::ZERO, &mut rng(0));
     cluster.report(host, Outcome::Status(200), Nanos::from_secs(5), &mut rng(0));
     host.is_ejected()
@@ -134,7 +138,7 @@ fn every_planted_bug_is_found() {
     for (bug, holds) in searches {
         assert!(
             (0..5).all(holds),
-            "{bug:?}: nothing is found where nothing is planted"
+            "{bug:?}: the property fails although the bug is disabled"
         );
         set(bug, true);
         let seed = (0..SEEDS).find(|seed| !holds(*seed));

@@ -286,7 +286,7 @@ fn explanation_lists_skipped_routes() {
         .map(|step| step.result.as_str())
         .collect();
     assert_eq!(results.len(), 3);
-    assert_eq!(results[1], "header x-canary is absent, must be there");
+    assert_eq!(results[1], "header x-canary is absent, must be present");
     assert_eq!(results[2], "matches: cluster stable");
 }
 
@@ -314,7 +314,7 @@ proptest! {
         let total: u32 = weights.iter().sum();
         let mut counts = vec![0u32; weights.len()];
         for draw in 0..u64::from(total) {
-            counts[choose_weighted(&clusters, draw).expect("some weight") as usize] += 1;
+            counts[choose_weighted(&clusters, draw).expect("the total weight should be positive") as usize] += 1;
         }
         prop_assert_eq!(counts, weights);
         if total == 0 {
@@ -350,7 +350,7 @@ fn header_can_supply_the_random_value() {
     for (random_value, expected) in [("97", "c0"), ("98", "c1"), ("197", "c0"), ("99", "c1")] {
         let head = head("/", &[("x-draw", random_value)]);
         let Lookup::Found(matched) = find(&configuration, &head, false, 0) else {
-            panic!("a route");
+            panic!("a route should match");
         };
         assert_eq!(matched.cluster(&head), Some(expected), "{random_value}");
     }

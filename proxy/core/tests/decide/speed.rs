@@ -94,45 +94,48 @@ fn a_request_costs_microseconds_at_most() {
     let clone = measure("cloning a request's head", || {
         std::hint::black_box(head.clone());
     });
-    let whole = measure("a whole request, its head cloned once", || {
-        let mut context = Context {
-            live: &live,
-            now: Nanos::ZERO,
-            unix_nanos: 0,
-            rng: &mut rng,
-            service_cluster: "",
-            faults: &faults,
-        };
-        let mut exchange =
-            Exchange::begin(&connection, head.clone(), true, &mut context, &mut effects);
-        let Some(Effect::Attempt(attempt)) = effects.pop() else {
-            panic!("an attempt");
-        };
-        let Admission::Attach(lease) = admit(&cluster, &attempt.host, Priority::Default, pool)
-        else {
-            panic!("a ready connection");
-        };
-        exchange.on(Event::Attached(lease), &mut context, &mut effects);
-        std::hint::black_box(exchange.deadline());
-        let mut response = ResponseHead {
-            status: StatusCode::OK,
-            headers: Headers::new(),
-        };
-        exchange.on(
-            Event::Head {
-                head: &mut response,
-                end: true,
-            },
-            &mut context,
-            &mut effects,
-        );
-        effects.clear();
-        assert!(exchange.is_done());
-    });
-    let choose = measure("choosing a host of ten, least request", || {
+    let whole = measure(
+        "a complete request, including one clone of its head",
+        || {
+            let mut context = Context {
+                live: &live,
+                now: Nanos::ZERO,
+                unix_nanos: 0,
+                rng: &mut rng,
+                service_cluster: "",
+                faults: &faults,
+            };
+            let mut exchange =
+                Exchange::begin(&connection, head.clone(), true, &mut context, &mut effects);
+            let Some(Effect::Attempt(attempt)) = effects.pop() else {
+                panic!("expected an attempt");
+            };
+            let Admission::Attach(lease) = admit(&cluster, &attempt.host, Priority::Default, pool)
+            else {
+                panic!("expected a ready connection");
+            };
+            exchange.on(Event::Attached(lease), &mut context, &mut effects);
+            std::hint::black_box(exchange.deadline());
+            let mut response = ResponseHead {
+                status: StatusCode::OK,
+                headers: Headers::new(),
+            };
+            exchange.on(
+                Event::Head {
+                    head: &mut response,
+                    end: true,
+                },
+                &mut context,
+                &mut effects,
+            );
+            effects.clear();
+            assert!(exchange.is_done());
+        },
+    );
+    let choose = measure("least request selection among ten hosts", || {
         std::hint::black_box(cluster.choose(&LbContext::default(), Nanos::ZERO, &mut rng));
     });
-    println!("decisions alone: {:.0} ns", whole - clone);
+    println!("decision logic only: {:.0} ns", whole - clone);
     let bound = Duration::from_micros(100).as_nanos() as f64;
     assert!(whole < bound && choose < bound);
 }

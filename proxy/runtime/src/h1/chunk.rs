@@ -41,7 +41,7 @@ fn size_of(line: &[u8]) -> Result<u64, BodyError> {
         None | Some(b';') => {}
         Some(_) => {
             return Err(BodyError::Chunk(
-                "the chunk size is followed by something else than an extension",
+                "the chunk size is followed by something other than an extension",
             ));
         }
     }

@@ -37,7 +37,7 @@ pub enum SendError {
     #[error("the upstream's response is malformed: {0}")]
     Protocol(#[from] HeadError),
     /// The request's own body failed.
-    #[error("the request's body: {0}")]
+    #[error("failed to read the request body: {0}")]
     Request(BodyError),
 }
 

@@ -12,16 +12,16 @@ pub enum BodyError {
     #[error("{0}")]
     Chunk(&'static str),
     /// The connection ended inside the body.
-    #[error("the connection ended before the body did")]
+    #[error("the connection closed before the body was complete")]
     Truncated,
     /// The connection failed.
-    #[error("connection: {0}")]
+    #[error("connection error: {0}")]
     Connection(std::io::ErrorKind),
     /// The stream was reset (HTTP/2).
     #[error("the stream was reset: {0}")]
     Reset(String),
     /// More or less was sent than Content-Length said.
-    #[error("the body's length is not what Content-Length says")]
+    #[error("the body length does not match Content-Length")]
     Length,
     /// The exchange was given up.
     #[error("cancelled")]

@@ -291,7 +291,7 @@ pub fn request(head: &Bytes, limits: &Limits) -> Result<RequestHead, HeadError> 
         Ok(httparse::Status::Complete(length)) if length == head.len() => {}
         Ok(_) => {
             return Err(HeadError::Malformed(
-                "the head ends elsewhere than its empty line",
+                "the head does not end at its first empty line",
             ));
         }
         Err(error) => return Err(parser_error(error)),
@@ -314,11 +314,13 @@ pub fn request(head: &Bytes, limits: &Limits) -> Result<RequestHead, HeadError> 
         return Err(HeadError::Version);
     }
     if http_10 && headers.contains_key(TRANSFER_ENCODING) {
-        return Err(HeadError::Malformed("HTTP/1.0 has no Transfer-Encoding"));
+        return Err(HeadError::Malformed(
+            "Transfer-Encoding is not allowed in HTTP/1.0",
+        ));
     }
     let hosts = headers.get_all(HOST).count();
     if hosts == 0 && !http_10 {
-        return Err(HeadError::Malformed("there is no Host"));
+        return Err(HeadError::Malformed("missing Host header"));
     }
     if hosts > 1 {
         return Err(HeadError::Malformed("more than one Host"));
@@ -332,7 +334,7 @@ pub fn request(head: &Bytes, limits: &Limits) -> Result<RequestHead, HeadError> 
     let (close, upgrade) = if headers.contains_key(CONNECTION) {
         if !connection_header_is_valid(&headers) {
             return Err(HeadError::Malformed(
-                "Connection names what is not this connection's",
+                "Connection lists too many headers or a protected header",
             ));
         }
         (
@@ -404,7 +406,7 @@ pub fn response(head: &Bytes, request_method: &Method) -> Result<ResponseHead, H
         Ok(httparse::Status::Complete(length)) if length == head.len() => {}
         Ok(_) => {
             return Err(HeadError::Malformed(
-                "the head ends elsewhere than its empty line",
+                "the head does not end at its first empty line",
             ));
         }
         Err(error) => return Err(parser_error(error)),
@@ -421,7 +423,7 @@ pub fn response(head: &Bytes, request_method: &Method) -> Result<ResponseHead, H
         && matches!(framing, Framing::Chunked | Framing::Length(1..))
     {
         return Err(HeadError::Malformed(
-            "a response without a body says it has one",
+            "a 1xx or 204 response declares a body",
         ));
     }
     let empty = *request_method == Method::HEAD

@@ -99,7 +99,7 @@ pub enum SendError {
     #[error("the stream ended: {0}")]
     Lost(Lost),
     /// The request's own body failed.
-    #[error("the request's body failed")]
+    #[error("failed to read the request body")]
     Request,
 }
 

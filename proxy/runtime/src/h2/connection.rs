@@ -65,7 +65,7 @@ pub enum Broken {
     #[error("{0}")]
     Connection(io::ErrorKind),
     /// The peer does not answer pings.
-    #[error("no answer to a ping")]
+    #[error("timed out waiting for a PING acknowledgement")]
     Silent,
 }
 
@@ -262,7 +262,7 @@ impl Connection {
             let expected = &frame::PREFACE[frame::PREFACE.len() - self.preface..];
             let available = expected.len().min(input.len());
             if input[..available] != expected[..available] {
-                return Err((Reason::PROTOCOL_ERROR, "the connection's preface is wrong"));
+                return Err((Reason::PROTOCOL_ERROR, "invalid connection preface"));
             }
             self.preface -= available;
             *at += available;
@@ -270,7 +270,7 @@ impl Connection {
         while let Some(head) = input[*at..].first_chunk() {
             let head = Head::read(head);
             if head.length > frame::MAX_PAYLOAD_BYTES {
-                return Err((Reason::FRAME_SIZE_ERROR, "a frame is too long"));
+                return Err((Reason::FRAME_SIZE_ERROR, "frame exceeds the maximum size"));
             }
             let begin = *at + frame::HEAD_BYTES;
             let Some(payload) = input.get(begin..begin + head.length) else {
@@ -515,7 +515,7 @@ impl Connection {
                 return;
             }
             let was_open = std::mem::take(&mut stream.counted);
-            stream.abort(Lost::Protocol("the stream's frames are against the rules"));
+            stream.abort(Lost::Protocol("protocol error on the stream"));
             self.open -= u32::from(was_open);
         }
         self.remember_reset(stream_id, reason);

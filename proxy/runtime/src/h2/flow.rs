@@ -69,7 +69,7 @@ mod tests {
         assert!(window.take(10) && !window.take(1) && window.take(0));
         assert!(window.change(-5));
         assert_eq!(window.available(), 0);
-        assert!(window.take(0), "an empty frame needs no room");
+        assert!(window.take(0), "an empty frame should need no window");
         assert!(window.change(MAX_WINDOW + 5) && !window.change(1));
         assert_eq!(i64::try_from(window.available()), Ok(MAX_WINDOW));
     }

@@ -101,7 +101,9 @@ fn content_length(headers: &Headers) -> Result<Option<u64>, MessageError> {
     // 19 digits always fit.
     let number = !digits.is_empty() && digits.len() <= 19 && digits.iter().all(u8::is_ascii_digit);
     if all.next().is_some() || !number {
-        return Err(MessageError::Malformed("Content-Length is not one number"));
+        return Err(MessageError::Malformed(
+            "Content-Length is repeated or not a number",
+        ));
     }
     Ok(Some(digits.iter().fold(0, |length, digit| {
         length * 10 + u64::from(digit - b'0')
@@ -142,7 +144,7 @@ impl Block {
         let mut duplicate = false;
         match field {
             _ if !self.headers.is_empty() => {
-                self.malformed = Some("a pseudo-header after a header");
+                self.malformed = Some("pseudo-header after a regular header");
             }
             Field::Method(value) => put(&mut self.method, value, &mut duplicate),
             Field::Scheme(value) => put(&mut self.scheme, value, &mut duplicate),
@@ -155,13 +157,13 @@ impl Block {
             }
         }
         if duplicate {
-            self.malformed = Some("a pseudo-header twice");
+            self.malformed = Some("duplicate pseudo-header");
         }
     }
 
     fn header(&mut self, name: HeaderName, value: HeaderValue) {
         if is_connection_specific(&name) {
-            self.malformed = Some("a header that concerns a connection");
+            self.malformed = Some("connection-specific header");
         } else if name == TE && !value.as_bytes().eq_ignore_ascii_case(b"trailers") {
             self.malformed = Some("TE is not trailers");
         } else {
@@ -188,25 +190,25 @@ impl Block {
         self.checked()?;
         let malformed = |message| Err(MessageError::Malformed(message));
         if self.status.is_some() {
-            return malformed("a request has no :status");
+            return malformed(":status in a request");
         }
         let Some(method) = self.method else {
-            return malformed("there is no :method");
+            return malformed("missing :method");
         };
         let path = if method == Method::CONNECT && self.protocol.is_none() {
             if self.scheme.is_some() || self.path.is_some() || self.authority.is_none() {
-                return malformed("CONNECT has :authority alone");
+                return malformed("CONNECT must have :authority and no :scheme or :path");
             }
             PathAndQuery::from_static("/")
         } else {
             if self.protocol.is_some() && (method != Method::CONNECT || !connect_protocol) {
-                return malformed(":protocol was not offered");
+                return malformed(":protocol requires CONNECT with extended CONNECT enabled");
             }
             if self.scheme.is_none() {
-                return malformed("there is no :scheme");
+                return malformed("missing :scheme");
             }
             match self.path {
-                None => return malformed("there is no :path"),
+                None => return malformed("missing :path"),
                 Some(path) => {
                     let asterisk = method == Method::OPTIONS && path.as_str() == "*";
                     if !path.as_str().starts_with('/') && !asterisk {
@@ -255,10 +257,14 @@ impl Block {
             || self.path.is_some()
             || self.protocol.is_some();
         let Some(status) = self.status.filter(|_| !has_request_fields) else {
-            return Err(MessageError::Malformed("a response has :status alone"));
+            return Err(MessageError::Malformed(
+                "a response must have :status and no other pseudo-header",
+            ));
         };
         if status == StatusCode::SWITCHING_PROTOCOLS {
-            return Err(MessageError::Malformed("HTTP/2 has no status 101"));
+            return Err(MessageError::Malformed(
+                "status 101 is not allowed in HTTP/2",
+            ));
         }
         let length = content_length(&self.headers)?;
         let bodiless = *request_method == Method::HEAD

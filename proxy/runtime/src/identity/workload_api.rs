@@ -87,7 +87,7 @@ async fn serve(shared: &Arc<Shared>, stream: UnixStream) {
     };
     let transport = Transport::new(Box::new(stream), BytesMut::new());
     if let Err(error) = h2::server::serve(transport, config, handler).await {
-        tracing::debug!(%error, "a client of the Workload API");
+        tracing::debug!(%error, "Workload API connection failed");
     }
 }
 

@@ -209,7 +209,9 @@ impl Resolver {
                         ResponseCode::NoError | ResponseCode::NXDomain => {
                             return Ok(parse_answer(&message));
                         }
-                        code => error = io::Error::other(format!("{server} answered {code}")),
+                        code => {
+                            error = io::Error::other(format!("DNS server {server} returned {code}"))
+                        }
                     },
                     Ok(Err(failed)) => error = failed,
                     Err(_) => error = io::Error::from(io::ErrorKind::TimedOut),
@@ -274,7 +276,7 @@ async fn exchange(server: SocketAddr, name: &Name, kind: RecordType) -> io::Resu
     match matches_query(&query, &message) {
         true => Ok(message),
         false => Err(io::Error::other(format!(
-            "{server} answered another question"
+            "DNS server {server} sent a response that does not match the query"
         ))),
     }
 }

@@ -64,7 +64,7 @@ fn bind_socket(address: SocketAddr, options: ListenOptions) -> io::Result<Socket
         };
         if let Err(error) = v4.and(v6) {
             // Without the capability a redirected connection still tells its destination.
-            tracing::debug!(%error, %address, "not transparent");
+            tracing::debug!(%error, %address, "failed to make the listening socket transparent");
         }
     }
     socket.bind(&address.into())?;
@@ -178,7 +178,7 @@ pub(super) async fn connect(
         };
         if let Err(error) = socket.bind(source) {
             let transparent_error = transparent.err().map(tracing::field::display);
-            tracing::debug!(%error, transparent_error, %source, "cannot keep the source address");
+            tracing::debug!(%error, transparent_error, %source, "failed to bind the source address");
         }
     }
     if let Some(keepalive) = options.keepalive {

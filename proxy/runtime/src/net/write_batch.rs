@@ -47,7 +47,7 @@ struct WriteBatch {
 }
 
 thread_local! {
-    static OUTBOX: RefCell<WriteBatch> = RefCell::default();
+    static WRITE_BATCH: RefCell<WriteBatch> = RefCell::default();
 }
 
 impl WriteBatch {
@@ -114,7 +114,7 @@ fn send_later(message: &Message) -> io::Result<()> {
 /// Sends this thread's messages, for ever. It is woken by the first, and has its turn after the tasks that were woken before.
 pub async fn run() {
     std::future::poll_fn(|context| {
-        OUTBOX.with_borrow_mut(|batch| {
+        WRITE_BATCH.with_borrow_mut(|batch| {
             batch.sender = Some(context.waker().clone());
             for message in batch.messages.drain(..) {
                 let full = message.borrow_mut().send().is_err();
@@ -177,7 +177,7 @@ impl Socket {
 
     /// False on a thread that has no outbox.
     fn enqueue(&self, bytes: &[u8]) -> bool {
-        OUTBOX.with_borrow_mut(|batch| {
+        WRITE_BATCH.with_borrow_mut(|batch| {
             if batch.sender.is_some() {
                 self.unsent.0.borrow_mut().bytes = bytes.to_vec();
                 batch.add(&self.unsent.0);
@@ -232,7 +232,7 @@ impl Drop for Owned {
         match unsent.duplicate_socket() {
             Ok(socket) => {
                 (unsent.socket, unsent.orphaned) = (socket.as_raw_fd(), Some(socket));
-                let _ = OUTBOX.try_with(|batch| batch.borrow_mut().add(&self.0));
+                let _ = WRITE_BATCH.try_with(|batch| batch.borrow_mut().add(&self.0));
             }
             Err(error) => unsent.fail(&error),
         }
@@ -285,7 +285,7 @@ mod tests {
             accepted.extend(message);
             assert!(
                 !socket.unsent.0.borrow().bytes.is_empty(),
-                "it waits in the outbox"
+                "the message should be batched"
             );
             tokio::task::yield_now().await;
         }

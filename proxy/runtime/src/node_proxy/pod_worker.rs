@@ -58,8 +58,10 @@ impl PodWorker {
             .stack_size(cli::WORKER_STACK_BYTES);
         thread.spawn(move || {
             let ended = catch_unwind(AssertUnwindSafe(|| self.run()));
-            if let Err(error) = ended.unwrap_or_else(|_| Err(anyhow!("its thread panicked"))) {
-                tracing::warn!(name = self.name, "a pod is not served: {error:#}");
+            if let Err(error) =
+                ended.unwrap_or_else(|_| Err(anyhow!("the pod's worker thread panicked")))
+            {
+                tracing::warn!(name = self.name, "failed to serve the pod: {error:#}");
                 self.set_state(format!("{error:#}").into());
             }
         })
@@ -73,15 +75,18 @@ impl PodWorker {
     }
 
     fn run(&self) -> anyhow::Result<()> {
-        let enrollment =
-            std::fs::read(self.directory.join(ENROLLMENT_FILE)).context("reading its order")?;
-        let enrollment: Value = serde_json::from_slice(&enrollment).context("reading its order")?;
+        let enrollment = std::fs::read(self.directory.join(ENROLLMENT_FILE))
+            .context("failed to read the enrollment file")?;
+        let enrollment: Value =
+            serde_json::from_slice(&enrollment).context("failed to parse the enrollment file")?;
         let network = enrollment["network"]
             .as_str()
-            .context("its order has no network")?;
-        enter_netns(Path::new(network)).with_context(|| format!("entering {network}"))?;
+            .context("the enrollment file has no `network`")?;
+        enter_netns(Path::new(network))
+            .with_context(|| format!("failed to enter the network namespace {network}"))?;
         // A DestinationRule can name any file as a key: none of the machine's may be meant.
-        chroot_thread(&self.directory.join("root")).context("taking its own root directory")?;
+        chroot_thread(&self.directory.join("root"))
+            .context("failed to chroot to the pod's root directory")?;
         let variable = |name: &str| enrollment["variables"][name].as_str().unwrap_or_default();
         let (namespace, name) = (variable("POD_NAMESPACE"), variable("POD_NAME"));
         let _span = tracing::error_span!("pod", namespace, name).entered();
@@ -98,7 +103,7 @@ impl PodWorker {
             .and_then(|it| it.try_into().ok());
         let text = |name: &str| enrollment[name].as_str().unwrap_or_default();
         let net: Rc<dyn Net> = Rc::new(Marked {
-            mark: mark.context("its order has no mark")?,
+            mark: mark.context("the enrollment file has no `mark`")?,
             resolver: Resolver::from_config(text("resolv_conf"), text("hosts")),
         });
         let shared = Shared::new(identity.peer, rand::random(), cli::unix_nanos());
@@ -121,14 +126,15 @@ impl PodWorker {
             if let Err(error) =
                 admin::listen(&net, SocketAddr::from((ip, port)), scope, &control).await
             {
-                tracing::warn!(port, %error, "cannot listen");
+                tracing::warn!(port, %error, "failed to bind the admin port");
             }
         }
         crate::spawn_background(&shared, &net);
         tokio::task::spawn_local(cli::sync_clock(shared.clone()));
         let options = xds::Options {
             servers: vec![
-                variable("DISCOVERY_ADDRESS").context("its order names no control plane")?,
+                variable("DISCOVERY_ADDRESS")
+                    .context("the enrollment file has no DISCOVERY_ADDRESS")?,
             ],
             ca_file: Some("/root-cert.pem".into()),
             server_name: None,
@@ -156,9 +162,9 @@ impl PodWorker {
         loop {
             let reason = match (worker.shared.is_ready(), worker.failed_binds()) {
                 (true, None) => return self.set_state(true.into()),
-                (_, Some(address)) => format!("something in the pod listens on port {}", address.port()),
-                (false, None) => "no server has given it a configuration; a network policy that closes the pod's \
-                                  egress has to leave the servers' API port open"
+                (_, Some(address)) => format!("a process in the pod already listens on port {}", address.port()),
+                (false, None) => "no configuration received from the control plane; a network policy that restricts the pod's \
+                     egress must allow the servers' API port"
                     .to_owned(),
             };
             self.set_state(reason.into());

@@ -54,7 +54,7 @@ impl Sink {
             Open::File(_, file) => file.write_all(self.lines.as_bytes()),
         };
         if let Err(error) = result {
-            tracing::debug!(%error, "access log");
+            tracing::debug!(%error, "failed to write the access log");
         }
         self.lines.clear();
     }
@@ -76,7 +76,7 @@ fn open(sink: &AccessLogSink) -> Option<Open> {
             match OpenOptions::new().append(true).create(true).open(&**path) {
                 Ok(file) => Some(Open::File(path.clone(), file)),
                 Err(error) => {
-                    tracing::warn!(%error, %path, "access log cannot be opened");
+                    tracing::warn!(%error, %path, "failed to open the access log");
                     None
                 }
             }

@@ -325,7 +325,7 @@ pub async fn serve(
             },
             Err(error) => Err(error),
         };
-        tracing::debug!(%server, %error, "the stream of reports");
+        tracing::debug!(%server, %error, "the telemetry report stream ended");
         if matches!(&error, StreamError::Grpc { code, .. } if code == UNIMPLEMENTED) {
             return std::future::pending().await;
         }

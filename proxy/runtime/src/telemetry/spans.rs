@@ -55,7 +55,7 @@ impl Exporter {
         if self.pending_bytes.get() >= MAX_PENDING_BYTES {
             if worker.may_log("spans") {
                 tracing::warn!(
-                    "spans are dropped: they come faster than they are collected; sample fewer"
+                    "dropping spans because they are produced faster than they are exported; lower the sampling rate"
                 );
             }
             return;
@@ -94,7 +94,7 @@ impl Exporter {
             if let Err(error) = export(worker, &collector, spans).await
                 && worker.may_log("collector")
             {
-                tracing::warn!(cluster = %collector.callee.cluster, %error, "a collector takes no spans");
+                tracing::warn!(cluster = %collector.callee.cluster, %error, "failed to export spans to the collector");
             }
         }
     }

@@ -76,15 +76,15 @@ pub struct Options {
 pub(super) enum ConnectError {
     #[error("{0:?} is not host:port")]
     Address(String),
-    #[error("resolving: {0}")]
+    #[error("failed to resolve the server's address: {0}")]
     Resolve(std::io::Error),
     #[error("{0}")]
     Tls(#[from] tls::TlsError),
     #[error("{0}")]
     Dial(#[from] crate::pool::PoolError),
-    #[error("making a key: {0}")]
+    #[error("failed to generate a private key: {0}")]
     Key(#[from] rcgen::Error),
-    #[error("token {file}: {error}")]
+    #[error("failed to read the token {file}: {error}")]
     Token { file: String, error: std::io::Error },
     #[error("{0}")]
     Stream(#[from] StreamError),
@@ -175,10 +175,10 @@ async fn run_on(shared: Arc<Shared>, net: Rc<dyn Net>, options: Rc<Options>, ser
         failures += 1;
         let next = servers.next(&server, healthy);
         let server = std::mem::replace(&mut server, next);
-        tracing::debug!(%server, %error, "configuration stream");
+        tracing::debug!(%server, %error, "the xDS stream failed");
         if failures >= servers.count() {
             if failures == servers.count() {
-                tracing::warn!(%server, %error, "no server gives configuration; going on with the last one");
+                tracing::warn!(%server, %error, "no control plane server is available; keeping the last configuration");
             }
             let jitter = client.shared.random_u64() % 1000;
             tokio::time::sleep(
@@ -201,7 +201,7 @@ fn with_key(mut parsed: Parsed, key: &PendingKey) -> Result<Parsed, String> {
         };
         let key = key.ok_or_else(|| {
             format!(
-                "secret {:?}: has no private_key, and is not for that of our request",
+                "secret {:?}: has no private_key, and its certificate does not match the proxy's CSR",
                 secret.name
             )
         })?;
@@ -330,7 +330,9 @@ impl Client {
         let opening = grpc::open(&sender, https, server, PATH, token, &first);
         let (requests, responses) = tokio::time::timeout(FETCH_TIMEOUT, opening)
             .await
-            .map_err(|_| StreamError::Message("the server does not answer".into()))??;
+            .map_err(|_| {
+                StreamError::Message("timed out waiting for the server to accept the stream".into())
+            })??;
         self.shared.xds_connected(server);
         requests
             .send(&self.subscription(Kind::Listener, &BTreeSet::new()))
@@ -409,7 +411,7 @@ impl Client {
                     .map(|(key, _)| key.clone())
                     .collect();
                 for (kind, name) in timed_out {
-                    tracing::warn!(%kind, %name, "did not arrive; going on without it");
+                    tracing::warn!(%kind, %name, "timed out waiting for an xDS resource; continuing without it");
                     self.resources.give_up(kind, name);
                 }
                 Ok(None)
@@ -492,7 +494,7 @@ impl Client {
                     }
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "configuration refused; the last good one stays");
+                    tracing::warn!(%error, "rejected an invalid xDS resource; keeping the last valid version");
                     errors.push(error);
                 }
             }

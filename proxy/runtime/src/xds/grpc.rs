@@ -153,7 +153,9 @@ impl Responses {
             return Ok(None);
         }
         if self.buffer[0] != 0 {
-            return Err(StreamError::Message("compressed without our asking".into()));
+            return Err(StreamError::Message(
+                "received a compressed message, but compression was not negotiated".into(),
+            ));
         }
         let length = u32::from_be_bytes([
             self.buffer[1],
@@ -163,7 +165,9 @@ impl Responses {
         ]);
         let length = usize::try_from(length).unwrap_or(usize::MAX);
         if length > MAX_MESSAGE_BYTES {
-            return Err(StreamError::Message(format!("a message of {length} bytes")));
+            return Err(StreamError::Message(format!(
+                "a message of {length} bytes exceeds the size limit"
+            )));
         }
         if self.buffer.len() < PREFIX_BYTES + length {
             return Ok(None);
@@ -226,7 +230,7 @@ async fn start(
     headers.insert(CLIENT_FAILOVER, HeaderValue::from_static("true"));
     if let Some(token) = token {
         let mut value = HeaderValue::from_str(&format!("Bearer {token}"))
-            .map_err(|_| StreamError::Message("the token is not text".into()))?;
+            .map_err(|_| StreamError::Message("the token is not a valid header value".into()))?;
         value.set_sensitive(true);
         headers.insert(AUTHORIZATION, value);
     }
@@ -234,7 +238,7 @@ async fn start(
         method: Method::POST,
         https,
         authority: HeaderValue::from_str(authority)
-            .map_err(|_| http("the server's name is not text"))?,
+            .map_err(|_| http("the server's name is not a valid header value"))?,
         path: PathAndQuery::try_from(path).map_err(|error| http(&error.to_string()))?,
         headers,
     };

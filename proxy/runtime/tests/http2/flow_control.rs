@@ -15,7 +15,7 @@ async fn send_within_window(stream: &mut h2::SendStream<Bytes>, mut bytes: usize
         stream.reserve_capacity(bytes);
         while stream.capacity() == 0 {
             let granted = poll_fn(|context| stream.poll_capacity(context)).await;
-            granted.expect("an open stream").expect("capacity");
+            granted.expect("stream should be open").expect("capacity");
         }
         let length = stream.capacity().min(bytes);
         let chunk = Bytes::from(vec![7; length]);
@@ -63,8 +63,8 @@ fn unread_responses_do_not_block_an_upstream_connection() {
             let head = RequestHead::get("shop", "/").expect("head");
             let sending = sender.send(&head, false, None, Body::Empty);
             let received = sending.map_err(drop).expect("open").await;
-            let stream = responses.recv().await.expect("a request");
-            (received.expect("a response").body, stream)
+            let stream = responses.recv().await.expect("request");
+            (received.expect("response").body, stream)
         };
         let mut stalled = Vec::new();
         for _ in 0..STALLED_STREAMS {
@@ -112,7 +112,7 @@ fn unread_uploads_do_not_block_a_downstream_connection() {
         stream
             .send_data(Bytes::from(vec![1; 1 << 20]), true)
             .expect("data");
-        let body = response.await.expect("a response").into_body();
+        let body = response.await.expect("response").into_body();
         assert_eq!(drain(body).await, 1 << 20);
         assert!(stalled.iter().all(|(_, stream)| stream.capacity() == 0));
     });
@@ -146,7 +146,7 @@ fn every_data_byte_returns_to_the_connection_window_once() {
     while let Some((head, after)) = rest.split_first_chunk::<9>() {
         let (payload, after) = after.split_at(usize::from(head[2]));
         if head[3] == WINDOW_UPDATE && head[5..] == [0; 4] {
-            returned += u32::from_be_bytes(payload.try_into().expect("four bytes"));
+            returned += u32::from_be_bytes(payload.try_into().expect("4-byte payload"));
         }
         rest = after;
     }
@@ -166,7 +166,7 @@ fn bulk_transfers_do_not_starve_other_streams_of_the_connection_window() {
             let mut get = async |path: &str| {
                 let request = http::Request::get(format!("http://shop{path}")).body(());
                 let sent = sender.send_request(request.expect("request"), true);
-                sent.expect("sent").0.await.expect("a response").into_body()
+                sent.expect("sent").0.await.expect("response").into_body()
             };
             for _ in 0..bulk_streams {
                 tokio::task::spawn_local(drain(get("/endless").await));

@@ -17,23 +17,23 @@ fn connection_errors_send_goaway_with_code() {
     };
     let cases: Vec<(&str, Vec<Vec<u8>>, Reason)> = vec![
         (
-            "DATA of the connection",
+            "DATA on stream 0",
             vec![frame(DATA, 0, 0, b"x")],
             Reason::PROTOCOL_ERROR,
         ),
         (
-            "DATA of an idle stream",
+            "DATA on an idle stream",
             vec![frame(DATA, 0, 1, b"x")],
             Reason::PROTOCOL_ERROR,
         ),
-        ("an even stream", vec![get(2, "/")], Reason::PROTOCOL_ERROR),
+        ("even stream ID", vec![get(2, "/")], Reason::PROTOCOL_ERROR),
         (
-            "HEADERS of the connection",
+            "HEADERS on stream 0",
             vec![get(0, "/")],
             Reason::PROTOCOL_ERROR,
         ),
         (
-            "a frame too long",
+            "oversized frame",
             vec![frame(DATA, 0, 1, &[0; 16_385])],
             Reason::FRAME_SIZE_ERROR,
         ),
@@ -43,53 +43,57 @@ fn connection_errors_send_goaway_with_code() {
             Reason::FRAME_SIZE_ERROR,
         ),
         (
-            "PING of a stream",
+            "PING on a non-zero stream",
             vec![frame(PING, 0, 1, &[0; 8])],
             Reason::PROTOCOL_ERROR,
         ),
         (
-            "SETTINGS of a stream",
+            "SETTINGS on a non-zero stream",
             vec![frame(SETTINGS, 0, 1, &[])],
             Reason::PROTOCOL_ERROR,
         ),
         (
-            "half a setting",
+            "truncated setting",
             vec![frame(SETTINGS, 0, 0, &[0; 5])],
             Reason::FRAME_SIZE_ERROR,
         ),
         (
-            "an acknowledgement with settings",
+            "SETTINGS ACK with a payload",
             vec![frame(SETTINGS, 1, 0, &[0; 6])],
             Reason::FRAME_SIZE_ERROR,
         ),
         (
-            "a window of 2^31",
+            "INITIAL_WINDOW_SIZE of 2^31",
             vec![setting(4, 1 << 31)],
             Reason::FLOW_CONTROL_ERROR,
         ),
         (
-            "frames of one octet",
+            "MAX_FRAME_SIZE of 1",
             vec![setting(5, 1)],
             Reason::PROTOCOL_ERROR,
         ),
-        ("push of 2", vec![setting(2, 2)], Reason::PROTOCOL_ERROR),
+        (
+            "ENABLE_PUSH of 2",
+            vec![setting(2, 2)],
+            Reason::PROTOCOL_ERROR,
+        ),
         (
             "a short WINDOW_UPDATE",
             vec![frame(WINDOW_UPDATE, 0, 0, &[0; 3])],
             Reason::FRAME_SIZE_ERROR,
         ),
         (
-            "a window by nothing",
+            "WINDOW_UPDATE with an increment of 0",
             vec![frame(WINDOW_UPDATE, 0, 0, &[0; 4])],
             Reason::PROTOCOL_ERROR,
         ),
         (
-            "a window beyond 2^31-1",
+            "connection window above 2^31-1",
             vec![frame(WINDOW_UPDATE, 0, 0, &[0x7f, 0xff, 0xff, 0xff])],
             Reason::FLOW_CONTROL_ERROR,
         ),
         (
-            "WINDOW_UPDATE of an idle stream",
+            "WINDOW_UPDATE on an idle stream",
             vec![frame(WINDOW_UPDATE, 0, 1, &[0, 0, 0, 1])],
             Reason::PROTOCOL_ERROR,
         ),
@@ -99,7 +103,7 @@ fn connection_errors_send_goaway_with_code() {
             Reason::FRAME_SIZE_ERROR,
         ),
         (
-            "RST_STREAM of an idle stream",
+            "RST_STREAM on an idle stream",
             vec![frame(RST_STREAM, 0, 1, &[0; 4])],
             Reason::PROTOCOL_ERROR,
         ),
@@ -109,12 +113,12 @@ fn connection_errors_send_goaway_with_code() {
             Reason::FRAME_SIZE_ERROR,
         ),
         (
-            "PRIORITY of the connection",
+            "PRIORITY on stream 0",
             vec![frame(PRIORITY, 0, 0, &[0; 5])],
             Reason::PROTOCOL_ERROR,
         ),
         (
-            "a push",
+            "PUSH_PROMISE from a client",
             vec![frame(PUSH_PROMISE, END_HEADERS, 1, &[0; 4])],
             Reason::PROTOCOL_ERROR,
         ),
@@ -124,27 +128,27 @@ fn connection_errors_send_goaway_with_code() {
             Reason::FRAME_SIZE_ERROR,
         ),
         (
-            "GOAWAY of a stream",
+            "GOAWAY on a non-zero stream",
             vec![frame(GOAWAY, 0, 1, &[0; 8])],
             Reason::PROTOCOL_ERROR,
         ),
         (
-            "CONTINUATION of nothing",
+            "CONTINUATION without HEADERS",
             vec![frame(CONTINUATION, END_HEADERS, 1, &[])],
             Reason::PROTOCOL_ERROR,
         ),
         (
-            "a frame within headers",
+            "PING inside a header block",
             vec![interrupted(), frame(PING, 0, 0, &[0; 8])],
             Reason::PROTOCOL_ERROR,
         ),
         (
-            "CONTINUATION of another stream",
+            "CONTINUATION on another stream",
             vec![interrupted(), frame(CONTINUATION, END_HEADERS, 3, &[])],
             Reason::PROTOCOL_ERROR,
         ),
         (
-            "endless CONTINUATION",
+            "CONTINUATION flood",
             [
                 vec![interrupted()],
                 vec![frame(CONTINUATION, 0, 1, &[]); 40],
@@ -153,7 +157,7 @@ fn connection_errors_send_goaway_with_code() {
             Reason::ENHANCE_YOUR_CALM,
         ),
         (
-            "an index that is in no table",
+            "invalid HPACK index",
             vec![frame(HEADERS, 5, 1, &[0xff])],
             Reason::COMPRESSION_ERROR,
         ),
@@ -163,7 +167,7 @@ fn connection_errors_send_goaway_with_code() {
             Reason::PROTOCOL_ERROR,
         ),
         (
-            "a stream used again",
+            "decreasing stream ID",
             vec![get(5, "/"), get(3, "/")],
             Reason::STREAM_CLOSED,
         ),
@@ -183,11 +187,11 @@ fn connection_errors_send_goaway_with_code() {
         }
         for (name, bytes) in [
             (
-                "a preface of HTTP/1.1",
+                "HTTP/1.1 request instead of the preface",
                 b"GET / HTTP/1.1\r\nhost: a\r\n\r\n".to_vec(),
             ),
             (
-                "no settings",
+                "preface without SETTINGS",
                 [PREFACE, &frame(PING, 0, 0, &[0; 8])].concat(),
             ),
         ] {
@@ -212,7 +216,7 @@ fn connection_errors_send_goaway_with_code() {
 fn stream_errors_reset_only_the_stream() {
     let cases: Vec<(&str, Vec<Vec<u8>>, Reason)> = vec![
         (
-            "less than announced",
+            "body shorter than Content-Length",
             vec![
                 post(1, "/", &[("content-length", "3")]),
                 frame(DATA, END_STREAM, 1, b"ab"),
@@ -220,7 +224,7 @@ fn stream_errors_reset_only_the_stream() {
             Reason::PROTOCOL_ERROR,
         ),
         (
-            "more than announced",
+            "body longer than Content-Length",
             vec![
                 post(1, "/", &[("content-length", "1")]),
                 frame(DATA, 0, 1, b"ab"),
@@ -228,7 +232,7 @@ fn stream_errors_reset_only_the_stream() {
             Reason::PROTOCOL_ERROR,
         ),
         (
-            "a body announced that never comes",
+            "Content-Length with END_STREAM on HEADERS",
             vec![frame(
                 HEADERS,
                 5,
@@ -238,7 +242,7 @@ fn stream_errors_reset_only_the_stream() {
             Reason::PROTOCOL_ERROR,
         ),
         (
-            "two lengths",
+            "conflicting Content-Length headers",
             vec![post(
                 1,
                 "/",
@@ -247,12 +251,12 @@ fn stream_errors_reset_only_the_stream() {
             Reason::PROTOCOL_ERROR,
         ),
         (
-            "a window by nothing",
+            "WINDOW_UPDATE with an increment of 0",
             vec![get(1, "/hang"), frame(WINDOW_UPDATE, 0, 1, &[0; 4])],
             Reason::PROTOCOL_ERROR,
         ),
         (
-            "a window beyond 2^31-1",
+            "stream window above 2^31-1",
             vec![
                 get(1, "/hang"),
                 frame(WINDOW_UPDATE, 0, 1, &[0x7f, 0xff, 0xff, 0xff]),
@@ -260,7 +264,7 @@ fn stream_errors_reset_only_the_stream() {
             Reason::FLOW_CONTROL_ERROR,
         ),
         (
-            "trailers that end nothing",
+            "trailers without END_STREAM",
             vec![
                 post(1, "/", &[]),
                 frame(HEADERS, END_HEADERS, 1, &fields(&[("a", "b")])),
@@ -276,12 +280,12 @@ fn stream_errors_reset_only_the_stream() {
             Reason::PROTOCOL_ERROR,
         ),
         (
-            "DATA after the end",
+            "DATA after END_STREAM",
             vec![get(1, "/hang"), frame(DATA, 0, 1, b"x")],
             Reason::STREAM_CLOSED,
         ),
         (
-            "HEADERS after the end",
+            "HEADERS after END_STREAM",
             vec![
                 get(1, "/hang"),
                 frame(HEADERS, 5, 1, &fields(&[("a", "b")])),
@@ -294,7 +298,7 @@ fn stream_errors_reset_only_the_stream() {
             Reason::PROTOCOL_ERROR,
         ),
         (
-            ":protocol that was not offered",
+            ":protocol without extended CONNECT enabled",
             vec![frame(
                 HEADERS,
                 5,
@@ -320,7 +324,7 @@ fn stream_errors_reset_only_the_stream() {
             Reason::PROTOCOL_ERROR,
         ),
         (
-            "a line end in a value",
+            "CRLF in a value",
             vec![frame(
                 HEADERS,
                 5,
@@ -330,7 +334,7 @@ fn stream_errors_reset_only_the_stream() {
             Reason::PROTOCOL_ERROR,
         ),
         (
-            "a user in the authority",
+            "userinfo in :authority",
             vec![frame(
                 HEADERS,
                 5,

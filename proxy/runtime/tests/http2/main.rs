@@ -45,7 +45,7 @@ fn run<F: Future>(test: F) -> F::Output {
     runtime.block_on(async {
         tokio::time::timeout(TEST_TIMEOUT, test)
             .await
-            .expect("in time")
+            .expect("test timed out")
     })
 }
 
@@ -240,7 +240,7 @@ impl Client {
                 return frame;
             }
         }
-        panic!("the connection ended without a frame of kind {kind}");
+        panic!("the connection closed before a frame of type {kind} arrived");
     }
 
     /// The status and body of a stream's response.
@@ -248,7 +248,7 @@ impl Client {
         let mut status = None;
         let mut body = Vec::new();
         loop {
-            let frame = self.next().await.expect("a frame");
+            let frame = self.next().await.expect("the connection should stay open");
             if frame.stream != stream {
                 assert_ne!(frame.kind, GOAWAY, "{frame:?}");
                 continue;
@@ -263,7 +263,7 @@ impl Client {
                     })
                     .expect("headers"),
                 DATA => body.extend_from_slice(&frame.payload),
-                RST_STREAM => panic!("reset: {}", frame.u32_at(0)),
+                RST_STREAM => panic!("the stream was reset with error code {}", frame.u32_at(0)),
                 _ => continue,
             }
             if frame.flags & END_STREAM != 0 {

@@ -112,7 +112,7 @@ fn client_sends_requests_and_reports_errors() {
             assert_eq!(body.to_bytes().len(), 3 << 20);
         }
         let lost = |result: Result<_, SendError>| match result {
-            Ok(_) => panic!("an answer"),
+            Ok(_) => panic!("expected an error, got a response"),
             Err(error) => error,
         };
         let error = lost(send("/refuse", Body::Empty).await);
@@ -154,7 +154,7 @@ fn some_headers() -> impl Strategy<Value = Vec<Vec<(String, Vec<u8>)>>> {
         Just("x-often".to_owned()),
         Just("user-agent".to_owned())
     ]
-    .prop_filter("concerns the connection", |name| {
+    .prop_filter("headers with special handling", |name| {
         ![
             "connection",
             "te",

@@ -74,7 +74,7 @@ impl ControlPlane {
         &'static str,
     > {
         if !request.uri().path().ends_with("/DeltaAggregatedResources") {
-            return Err("only configuration is served");
+            return Err("only delta ADS is served");
         }
         let token = request
             .headers()
@@ -137,9 +137,9 @@ impl ControlPlane {
         let responses = self.responses.borrow();
         responses
             .as_ref()
-            .expect("a stream")
+            .expect("the proxy should have opened a stream")
             .send(bytes.freeze())
-            .expect("an open stream");
+            .expect("the stream should be open");
     }
 
     /// The next request of that kind.
@@ -374,7 +374,7 @@ fn applies_configuration_in_order_and_nacks_invalid_resources() {
         let nack = plane
             .acknowledged(Kind::Route, "r2")
             .await
-            .expect("a refusal");
+            .expect("expected a NACK");
         assert!(nack.contains("routes") && nack.contains("host-1"), "{nack}");
         assert_eq!(get(at, "/").await.body, "well");
         assert_eq!(shared.control_plane().rejected, 1);

@@ -40,7 +40,7 @@ async fn name_server() -> NameServer {
     tokio::task::spawn_local(async move {
         let mut buffer = [0_u8; 1024];
         while let Ok((length, client)) = socket.recv_from(&mut buffer).await {
-            let query = Message::from_vec(&buffer[..length]).expect("a query");
+            let query = Message::from_vec(&buffer[..length]).expect("valid query");
             let question = query.queries[0].clone();
             let mut response = Message::response(query.metadata.id, OpCode::Query);
             if question.name().to_ascii() != NAME || answer.get().is_unspecified() {
@@ -52,7 +52,7 @@ async fn name_server() -> NameServer {
                 response.add_answer(Record::from_rdata(name, TTL_SECS, data));
             }
             response.add_query(question);
-            let bytes = response.to_vec().expect("a response");
+            let bytes = response.to_vec().expect("encode the response");
             socket.send_to(&bytes, client).await.expect("sent");
         }
     });
@@ -171,7 +171,7 @@ fn name_is_resolved_again_when_ttl_expires() {
             moved
                 .clone()
                 .all(|body| body == "first" || body == "second"),
-            "no request is lost when the address changes: {bodies:?}"
+            "no request should fail when the address changes: {bodies:?}"
         );
         server.record.set(Ipv4Addr::UNSPECIFIED);
         until("no healthy upstream").await;

@@ -305,11 +305,11 @@ fn malformed_requests_do_not_reach_upstream() {
         let cases: Vec<(&str, Vec<(&str, &str)>)> = vec![
             ("two methods", [&good[..], &[(":method", "POST")]].concat()),
             (
-                "an unknown one",
+                "unknown pseudo-header",
                 [&good[..], &[(":smuggled", "x")]].concat(),
             ),
             (
-                "one after a header",
+                "pseudo-header after a regular header",
                 vec![
                     (":method", "GET"),
                     ("x", "y"),
@@ -323,14 +323,17 @@ fn malformed_requests_do_not_reach_upstream() {
                 [&good[..], &[("connection", "close")]].concat(),
             ),
             (
-                "a coding",
+                "Transfer-Encoding",
                 [&good[..], &[("transfer-encoding", "chunked")]].concat(),
             ),
             (
                 "no path",
                 vec![(":method", "GET"), (":scheme", "http"), (":authority", "a")],
             ),
-            ("a response's", [&good[..], &[(":status", "200")]].concat()),
+            (
+                ":status in a request",
+                [&good[..], &[(":status", "200")]].concat(),
+            ),
         ];
         for (name, list) in cases {
             let reply = send_frames(&proxy, &[frame(1, END_BOTH, 1, &fields(&list))]).await;
@@ -433,7 +436,7 @@ fn cancelling_many_old_streams_is_not_a_rapid_reset() {
                 .await
                 .0
                 .await
-                .expect("an answer")
+                .expect("response")
                 .status(),
             404
         );

@@ -51,14 +51,14 @@ impl Mesh {
             }
         };
         node::certificate_request(&node)
-            .expect("a request")
+            .expect("the node should carry a CSR")
             .to_owned()
     }
 
     /// Sends a certificate that ends so long after the proxy's start; tells whether it was taken.
     async fn issue(&self, request: &str, ttl_secs: u64) -> Result<rcgen::Certificate, String> {
-        let mut csr = CertificateSigningRequestParams::from_pem(request).expect("well signed");
-        csr.params.subject_alt_names = vec![SanType::URI(WEB.try_into().expect("a URI"))];
+        let mut csr = CertificateSigningRequestParams::from_pem(request).expect("valid CSR");
+        csr.params.subject_alt_names = vec![SanType::URI(WEB.try_into().expect("valid URI"))];
         csr.params.not_before = rcgen::date_time_ymd(1970, 1, 1);
         csr.params.not_after = csr.params.not_before + Duration::from_secs(ttl_secs);
         let certificate = csr.signed_by(&self.ca).expect("certificate");
@@ -105,21 +105,21 @@ fn renewal_uses_new_key_and_keeps_old_certificate_until_issued() {
     run(async {
         let mesh = Mesh::start().await;
         let first = mesh.next_csr(Kind::Cluster).await;
-        mesh.issue(&first, 4).await.expect("taken");
+        mesh.issue(&first, 4).await.expect("accepted");
         let before = mesh.proxy.secrets().1;
         let second = mesh.next_csr(Kind::Secret).await;
-        let nack = mesh.issue(&first, 3600).await.expect_err("of the old key");
-        assert!(nack.contains("not for that of our request"), "{nack}");
+        let nack = mesh
+            .issue(&first, 3600)
+            .await
+            .expect_err("a certificate for the old key should be rejected");
+        assert!(nack.contains("does not match the proxy's CSR"), "{nack}");
         assert_eq!(mesh.proxy.secrets().1, before);
-        mesh.issue(&second, 3600).await.expect("taken");
+        mesh.issue(&second, 3600).await.expect("accepted");
         assert_ne!(
             mesh.proxy.secrets().1[WORKLOAD_SECRET].private_key,
             before[WORKLOAD_SECRET].private_key
         );
-        assert_eq!(
-            Identity::current(&mesh.proxy).expect("an identity").name,
-            WEB
-        );
+        assert_eq!(Identity::current(&mesh.proxy).expect("identity").name, WEB);
     });
 }
 
@@ -128,11 +128,11 @@ fn unanswered_renewal_is_retried_on_new_stream() {
     run(async {
         let mesh = Mesh::start().await;
         let first = mesh.next_csr(Kind::Cluster).await;
-        mesh.issue(&first, 4).await.expect("taken");
+        mesh.issue(&first, 4).await.expect("accepted");
         let ignored = mesh.next_csr(Kind::Secret).await;
         let third = mesh.next_csr(Kind::Cluster).await;
         assert!(third != first && third != ignored);
-        mesh.issue(&third, 3600).await.expect("taken");
+        mesh.issue(&third, 3600).await.expect("accepted");
     });
 }
 
@@ -141,9 +141,9 @@ async fn next<M: Message + Default>(response: &mut http::Response<h2::RecvStream
         .body_mut()
         .data()
         .await
-        .expect("a message")
+        .expect("message")
         .expect("whole");
-    M::decode(&frame[5..]).expect("well formed")
+    M::decode(&frame[5..]).expect("valid message")
 }
 
 #[test]
@@ -168,14 +168,14 @@ fn workload_api_streams_identity_and_renewals() {
                 .expect("sent");
             body.send_data(Bytes::from_static(&[0; 5]), true)
                 .expect("sent");
-            response.await.expect("an answer")
+            response.await.expect("response")
         };
         assert_eq!(
             call("FetchX509SVID", "true").await.headers()["grpc-status"],
             "14"
         );
         let request = mesh.next_csr(Kind::Cluster).await;
-        let first = mesh.issue(&request, 3600).await.expect("taken");
+        let first = mesh.issue(&request, 3600).await.expect("accepted");
         assert_eq!(
             call("FetchX509SVID", "no").await.headers()["grpc-status"],
             "3"
@@ -203,13 +203,14 @@ fn workload_api_streams_identity_and_renewals() {
                 .windows(key.public_key_raw().len())
                 .any(|it| it == key.public_key_raw())
         );
-        let second = mesh.issue(&request, 7200).await.expect("taken");
+        let second = mesh.issue(&request, 7200).await.expect("accepted");
         assert_eq!(
             next::<X509SvidResponse>(&mut watch).await.svids[0].x509_svid,
             second.der().to_vec()
         );
-        let written =
-            |name: &str| std::fs::read_to_string(directory.path().join(name)).expect("a file");
+        let written = |name: &str| {
+            std::fs::read_to_string(directory.path().join(name)).expect("read the file")
+        };
         assert_eq!(
             [written("cert-chain.pem"), written("root-cert.pem")],
             [second.pem(), mesh.ca.pem()]

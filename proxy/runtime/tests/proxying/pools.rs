@@ -23,7 +23,8 @@ async fn proxy_to(back: Cluster) -> Proxy {
 fn has_keepalive_timer(port: u16) -> bool {
     const ESTABLISHED: &str = "01";
     const KEEPALIVE_TIMER: &str = "02:";
-    let table = std::fs::read_to_string("/proc/thread-self/net/tcp").expect("the table");
+    let table =
+        std::fs::read_to_string("/proc/thread-self/net/tcp").expect("read the TCP socket table");
     table.lines().any(|line| {
         let fields: Vec<&str> = line.split_whitespace().collect();
         fields[2] == format!("0100007F:{port:04X}")

@@ -262,7 +262,7 @@ fn truncated_upstream_response_is_aborted_downstream() {
         client.send("GET / HTTP/1.1\r\nhost: a\r\n\r\n").await;
         assert!(
             client.receive().await.is_none(),
-            "a whole answer of half a body"
+            "a truncated body should not arrive as a complete response"
         );
     });
 }
@@ -369,7 +369,7 @@ fn connection_past_max_duration_is_not_reused() {
         client.request(request).await;
         assert_eq!(back.connections.get(), 2);
         // Who it is for is said once a connection, before all else.
-        let own = client.stream.local_addr().expect("an address");
+        let own = client.stream.local_addr().expect("local address");
         let proxy_header = format!("PROXY TCP4 127.0.0.1 127.0.0.1 {} ", own.port());
         let seen = back.requests.borrow();
         let begins: Vec<bool> = seen

@@ -76,7 +76,7 @@ async fn backend(max_streams: u32) -> (Upstream, Cluster) {
 
 async fn backend_with_window(max_streams: u32, connection_window: u32) -> (Upstream, Cluster) {
     let backend = upstream(move |stream, _| async move {
-        stream.set_nodelay(true).expect("an option");
+        stream.set_nodelay(true).expect("set a socket option");
         let handshake = h2::server::Builder::new()
             .max_concurrent_streams(max_streams)
             .initial_connection_window_size(connection_window)
@@ -113,7 +113,9 @@ async fn proxy_with_timeouts(cluster: Cluster, timeout: Duration, idle: Duration
 async fn stalled_download(proxy: &Proxy) -> Client {
     let mut client = Client::connect(proxy.address).await;
     let socket = socket2::SockRef::from(&client.stream);
-    socket.set_recv_buffer_size(4096).expect("an option");
+    socket
+        .set_recv_buffer_size(4096)
+        .expect("set a socket option");
     client
         .send("GET /endless HTTP/1.1\r\nhost: a\r\n\r\n")
         .await;
@@ -134,7 +136,7 @@ struct Http2Client(h2::client::SendRequest<Bytes>);
 impl Http2Client {
     async fn connect(proxy: &Proxy, stream_window: u32) -> Self {
         let stream = TcpStream::connect(proxy.address).await.expect("connect");
-        stream.set_nodelay(true).expect("an option");
+        stream.set_nodelay(true).expect("set a socket option");
         let handshake = h2::client::Builder::new()
             .initial_window_size(stream_window)
             .handshake(stream);
@@ -155,7 +157,7 @@ impl Http2Client {
         let (response, mut stream) = self.post(path).await;
         let body = Bytes::from(vec![0; bytes]);
         stream.send_data(body, true).expect("data");
-        let response = response.await.expect("a response");
+        let response = response.await.expect("response");
         assert_eq!(response.status(), 200);
         response.into_body()
     }
@@ -210,7 +212,12 @@ fn timeouts_release_the_upstream_streams_of_stalled_clients() {
             let _http1 = stalled_download(&proxy).await;
             let client = Http2Client::connect(&proxy, 0).await;
             let http2 = client.request("/endless", 0).await;
-            assert!(drain(http2).await.expect_err("a reset").is_reset());
+            assert!(
+                drain(http2)
+                    .await
+                    .expect_err("the stream should be reset")
+                    .is_reset()
+            );
             wait_for_stat(&proxy, "cluster.back.upstream_rq_active", 0).await;
         });
     }

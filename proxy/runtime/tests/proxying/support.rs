@@ -33,7 +33,7 @@ pub fn run<F: Future>(test: F) -> F::Output {
     runtime.block_on(async {
         tokio::time::timeout(TEST_TIMEOUT, test)
             .await
-            .expect("in time")
+            .expect("test timed out")
     })
 }
 
@@ -50,14 +50,14 @@ impl<F: Future<Output = ()> + 'static> hyper::rt::Executor<F> for LocalExecutor 
 /// An address that nobody listens on and nobody else is given: proxies share theirs with whoever else has bound it so.
 pub fn reserve_address() -> SocketAddr {
     let reserved = Socket::new(Domain::IPV4, Type::STREAM, None).expect("socket");
-    reserved.set_reuse_address(true).expect("an option");
-    reserved.set_reuse_port(true).expect("an option");
+    reserved.set_reuse_address(true).expect("set SO_REUSEADDR");
+    reserved.set_reuse_port(true).expect("set SO_REUSEPORT");
     let any = SocketAddr::from(([127, 0, 0, 1], 0));
     reserved.bind(&any.into()).expect("bind");
     let address = reserved.local_addr().expect("address").as_socket();
     // Until the tests end.
     std::mem::forget(reserved);
-    address.expect("an address of IPv4")
+    address.expect("IPv4 address")
 }
 
 pub fn endpoints(name: &str, addresses: &[SocketAddr]) -> Endpoints {
@@ -372,7 +372,7 @@ impl Client {
 
     pub async fn request(&mut self, request: &str) -> RawResponse {
         self.send(request).await;
-        self.receive().await.expect("an answer")
+        self.receive().await.expect("complete response")
     }
 }
 

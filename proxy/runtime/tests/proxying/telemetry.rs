@@ -124,7 +124,11 @@ fn closed_listeners_refuse_connections() {
         let routes = vec![route("/", RouteAction::Forward(Box::new(forward("back"))))];
         let proxy = http(routes, vec![back]).await;
         proxy.drain.stop_accepting(true);
-        assert_eq!(get(proxy.address, "/").await.status, 200, "not inbound");
+        assert_eq!(
+            get(proxy.address, "/").await.status,
+            200,
+            "an outbound listener should stay open"
+        );
         proxy.drain.stop_accepting(false);
         while TcpStream::connect(proxy.address).await.is_ok() {
             tokio::task::yield_now().await;

@@ -186,7 +186,7 @@ fn json(fields: &google::Struct) -> ParseResult<AccessLogFormat> {
         let Some(google::value::Kind::StringValue(text)) = &value.kind else {
             return Err(invalid_field(
                 name,
-                "must be text; nested objects are not supported by this proxy",
+                "must be a string; nested objects are not supported by this proxy",
             ));
         };
         let format = Format::parse(text).map_err(|error| invalid_field(name, error.to_string()))?;

@@ -216,7 +216,7 @@ fn check_priorities(endpoints: &Endpoints) -> ParseResult<()> {
     for (expected, priority) in (0..).zip(given) {
         if priority != expected {
             return Err(reason(format!(
-                "endpoints: priorities must have no gap: there is none of priority {expected}"
+                "endpoints: priorities must be contiguous, but priority {expected} is missing"
             )));
         }
     }

@@ -143,7 +143,7 @@ pub(super) fn http_filter(message: &proto::ExtAuthz) -> ParseResult<Authorizer> 
         None => {
             return Err(invalid_field(
                 "grpc_service",
-                "must be given, or http_service",
+                "is required unless http_service is set",
             ));
         }
     };

@@ -61,7 +61,7 @@ fn addition(option: &core::HeaderValueOption) -> ParseResult<HeaderAddition> {
     if addition.key.is_none() && !lower.starts_with(':') {
         return Err(invalid_field(
             "header.key",
-            format!("{:?} is no header name", header.key),
+            format!("{:?} is not a valid header name", header.key),
         ));
     }
     addition.keep_empty_value = option.keep_empty_value;

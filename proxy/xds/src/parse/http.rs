@@ -47,7 +47,12 @@ pub(super) fn manager(
                 "is not supported by this proxy",
             ));
         }
-        None => return Err(invalid_field("rds", "must be given, or route_config")),
+        None => {
+            return Err(invalid_field(
+                "rds",
+                "is required unless route_config is set",
+            ));
+        }
     };
     let mut manager = HttpConnectionManager::new(&message.stat_prefix, routes);
     manager.codec = match of::CodecType::try_from(message.codec_type) {
@@ -509,8 +514,9 @@ fn reply_filter(
                 .as_ref()
                 .map_or(0, |value| value.default_value);
             let code = u16::try_from(code);
-            statuses
-                .push(code.map_err(|_| invalid_field("status_code_filter", "is no HTTP status"))?);
+            statuses.push(code.map_err(|_| {
+                invalid_field("status_code_filter", "is not a valid HTTP status code")
+            })?);
             Ok(())
         }
         Some(FilterSpecifier::ResponseFlagFilter(filter)) => {

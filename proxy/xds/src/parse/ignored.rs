@@ -6,97 +6,98 @@ pub const IGNORED: &[(&str, &str)] = &[
     // Everywhere.
     (
         "*.runtime_key",
-        "there are no overrides at run time: the default that stands beside it counts",
+        "runtime overrides are not supported, so the default value always applies",
     ),
     (
         "*.config_source, *.eds_config, *.sds_config",
-        "everything is discovered over the one aggregated stream",
+        "all resources are discovered over a single ADS stream",
     ),
     (
         "*.stat_prefix of routes, *.stats_matcher, *.track_cluster_stats, track_timeout_budgets",
-        "only names and numbers of statistics, which are ours",
+        "these only configure stats, which the proxy defines itself",
     ),
     (
         "RegexMatcher.engine_type, max_program_size",
-        "expressions have one engine here, with a limit of its own",
+        "the proxy has a single regex engine with its own size limit",
     ),
     // Listeners.
     (
         "Listener.drain_type",
-        "listeners drain when they change, whatever the type",
+        "listeners always drain when they change",
     ),
     (
         "Listener.connection_balance_config, enable_reuse_port, reuse_port",
-        "how connections are spread over our own threads is ours",
+        "the proxy balances connections across its worker threads itself",
     ),
     (
         "Listener.tcp_backlog_size, tcp_fast_open_queue_length, max_connections_to_accept_per_socket_event, tcp_keepalive",
-        "tuning of sockets, with no effect on what is answered",
+        "socket tuning that does not affect responses",
     ),
     (
         "Listener.ignore_global_conn_limit, bypass_overload_manager",
-        "there is no such limit here",
+        "the proxy has no global connection limit or overload manager",
     ),
     (
         "Listener.per_connection_buffer_high_watermark_timeout, Cluster.per_connection_buffer_high_watermark_timeout",
-        "connections wait without a limit of time while buffers are full, as by default",
+        "connections with full buffers wait indefinitely, which is Envoy's default",
     ),
     (
         "ListenerFilter tls_inspector.enable_ja3_fingerprinting, enable_ja4_fingerprinting, initial_read_buffer_size, max_client_hello_size",
-        "fingerprints are used by nothing here; sizes of buffers are ours",
+        "TLS fingerprints are unused, and the proxy chooses its own buffer sizes",
     ),
     (
         "network filters istio.metadata_exchange, istio.stats",
-        "peers are known by address; every proxy keeps statistics",
+        "peers are identified by address, and the proxy always collects stats",
     ),
     (
         "TcpProxy.access_log_options, access_log_flush_interval, flush_access_log_on_connected",
-        "a connection is logged once, at its end",
+        "a connection is logged once, when it closes",
     ),
     (
         "TcpProxy.max_early_data_bytes, check_drain_close",
-        "belong to modes that are refused",
+        "these apply only to modes that the proxy rejects",
     ),
     (
         "filters rbac: rules_stat_prefix, track_per_rule_stats, RBAC.audit_logging_options, Policy.cel_config",
-        "statistics and logs, which change no answer",
+        "stats and logging settings that do not affect responses",
     ),
     (
         "JwtProvider.jwt_cache_config",
-        "good signatures are always remembered, as many as by its default",
+        "verified signatures are always cached, with Envoy's default cache size",
     ),
     (
         "ExtAuthz.validate_mutations, charge_cluster_response_stats, emit_*, filter_metadata, enable_dynamic_metadata_ingestion",
-        "an answer with a header that is none is always an error; its metadata is not kept; statistics and spans",
+        "an invalid header in a response is always an error; response metadata is not stored; the remaining fields \
+         only affect stats and spans",
     ),
     (
         "network filter rbac: enforcement_type",
-        "a connection is judged when it begins, before anything is sent either way",
+        "RBAC is evaluated when a connection opens, before data is sent in either direction",
     ),
     // The HTTP connection manager.
     (
         "Route.tracing, Decorator.propagate, CustomTag.value_type, OpenTelemetryConfig.max_cache_size, set_*",
-        "spans are sampled by listener and told in one way; requests are answered the same",
+        "sampling is configured per listener and spans are exported in one format; responses are unaffected",
     ),
     (
         "HttpConnectionManager.http3_protocol_options",
-        "HTTP/3 itself is refused",
+        "HTTP/3 is rejected as unsupported",
     ),
     (
         "HttpConnectionManager.delayed_close_timeout, drain_timeout_jitter, http1_safe_max_connection_duration",
-        "how a connection is closed after its last answer",
+        "these only affect how a connection is closed after its last response",
     ),
     (
         "HttpConnectionManager.access_log_options, access_log_flush_interval, flush_access_log_on_new_request",
-        "a request is logged once, at its end",
+        "a request is logged once, when it completes",
     ),
     (
         "HttpConnectionManager.stream_flush_timeout",
-        "the idle time of the stream bounds it",
+        "flushing is bounded by the stream idle timeout",
     ),
     (
         "HttpConnectionManager.proxy_100_continue",
-        "expectations are answered by the proxy",
+        "the proxy responds to Expect: 100-continue itself",
     ),
     (
         "HttpConnectionManager.stream_error_on_invalid_http_message, *.override_stream_error_on_invalid_http_message",
@@ -104,65 +105,68 @@ pub const IGNORED: &[(&str, &str)] = &[
     ),
     (
         "HttpConnectionManager.add_proxy_protocol_connection_state",
-        "metadata that nothing here reads",
+        "the proxy does not read this metadata",
     ),
     (
         "CommonHttpProtocolOptions.max_response_headers_kb, max_connection_duration_jitter",
-        "the limit of the HTTP library holds; jitter is for the peers' sake",
+        "the HTTP library's header limit applies, and jitter only benefits peers",
     ),
     (
         "Http1ProtocolOptions.use_balsa_parser, allow_custom_methods",
-        "there is one parser; it accepts every token as a method",
+        "the proxy has a single parser, which accepts any token as a method",
     ),
     (
         "Http2ProtocolOptions: limits of frames (max_outbound_frames, stream_reset_burst, …), hpack_table_size, enable_huffman_encoding, disallow_obs_text",
-        "protection against floods is the HTTP library's own",
+        "the HTTP library provides its own flood protection",
     ),
     (
         "HTTP filters istio.stats, istio.metadata_exchange, istio.alpn, istio_authn, envoy.filters.http.grpc_stats",
-        "statistics are kept by every proxy; peers are known by address",
+        "the proxy always collects stats, and peers are identified by address",
     ),
     (
         "Router.dynamic_stats, start_child_span, suppress_grpc_request_failure_code_stats, upstream_log_options, reject_connect_request_early_data",
-        "statistics and spans",
+        "these only affect stats and spans",
     ),
     // Routes.
     (
         "RouteConfiguration.validate_clusters",
-        "a route to a cluster that is not there answers 503 (NC) until it comes",
+        "a route to a missing cluster returns 503 (NC) until the cluster is received",
     ),
     (
         "RouteConfiguration.metadata, VirtualHost.virtual_clusters, WeightedCluster.runtime_key_prefix",
-        "statistics and overrides at run time",
+        "these only affect stats and runtime overrides",
     ),
     (
         "WeightedCluster.total_weight",
-        "the weights' sum counts, as in Envoy since this field has no effect",
+        "the sum of the weights is used; Envoy also ignores this deprecated field",
     ),
     (
         "RouteAction.max_internal_redirects",
-        "internal redirects themselves are refused",
+        "internal redirects are rejected as unsupported",
     ),
     (
         "RequestMirrorPolicy.trace_sampled",
-        "copies have no spans of their own",
+        "mirrored requests have no spans of their own",
     ),
-    ("RateLimit.disable_key", "an override at run time"),
+    (
+        "RateLimit.disable_key",
+        "runtime overrides are not supported",
+    ),
     (
         "Action.default_value of rate limits",
-        "stands in for values taken from request formats, which are refused by their kind",
+        "this is the fallback for format-based values, whose action types are rejected",
     ),
     (
         "HttpFault.*_runtime, disable_downstream_cluster_stats",
-        "overrides at run time and statistics",
+        "these only affect runtime overrides and stats",
     ),
     (
         "LocalRateLimit.max_dynamic_descriptors",
-        "descriptors here are only those given",
+        "only statically configured descriptors are used",
     ),
     (
         "RateLimit.stat_prefix, metadata_namespace",
-        "statistics, and metadata that nothing here reads",
+        "these only affect stats and metadata that the proxy does not read",
     ),
     // Clusters and endpoints.
     (
@@ -171,67 +175,67 @@ pub const IGNORED: &[(&str, &str)] = &[
     ),
     (
         "Cluster.preconnect_policy",
-        "connections are made when requests need them: some connects earlier, no answer differs",
+        "connections are opened on demand; preconnecting would not change any response",
     ),
     (
         "Cluster.cleanup_interval",
-        "hosts of original destinations are forgotten when their last connection ends",
+        "an original destination host is removed when its last connection closes",
     ),
     (
         "Cluster.dns_failure_refresh_rate, dns_jitter, typed_dns_resolver_config",
-        "failures are retried at the refresh rate; there is one resolver, the pod's",
+        "failed lookups are retried at the refresh rate, and the pod's resolver is always used",
     ),
     (
         "Cluster.close_connections_on_host_health_failure, ignore_health_on_host_removal",
-        "count only with active health checks, which are refused",
+        "these apply only to active health checks, which are rejected",
     ),
     (
         "Cluster.upstream_connection_options.set_local_interface_name_on_upstream_connections, happy_eyeballs_config",
-        "endpoints have one address each",
+        "each endpoint has a single address",
     ),
     (
         "CommonLbConfig.update_merge_window, ignore_new_hosts_until_first_hc",
-        "changes of hosts are applied at once; active health checks are refused",
+        "host changes are applied immediately, and active health checks are rejected",
     ),
     (
         "ZoneAwareLbConfig.routing_enabled, min_cluster_size, locality_basis",
-        "the control plane orders localities by priority instead",
+        "the control plane assigns priorities to localities instead",
     ),
     (
         "BindConfig.extra_source_addresses, additional_source_addresses, validate_network_namespaces",
-        "for endpoints of the other address family, where Istio's inbound source alone is known",
+        "these apply to endpoints of the other IP family, where only Istio's inbound source address is supported",
     ),
     (
         "typed_extension_protocol_options of TCP",
-        "the connection's idle time is the TCP proxy's",
+        "the TCP proxy's idle timeout applies to the connection",
     ),
     (
         "AutoHttpConfig.alternate_protocols_cache_options",
-        "for HTTP/3, which is refused",
+        "this applies only to HTTP/3, which is rejected",
     ),
     (
         "Endpoint.health_check_config, observability_name",
-        "active health checks are refused; a name for statistics",
+        "active health checks are rejected, and the name is only used in stats",
     ),
     // TLS.
     (
         "TlsParameters.ecdh_curves, signature_algorithms",
-        "those of the TLS library, all of them strong",
+        "the TLS library's defaults are used, all of which are strong",
     ),
     (
         "TlsCertificate.watched_directory, ocsp_staple, signed_certificate_timestamp",
-        "certificates come over the stream; stapling is for browsers",
+        "certificates are delivered over SDS, and stapling only matters to browsers",
     ),
     (
         "UpstreamTlsContext.allow_renegotiation, max_session_keys, enforce_rsa_key_usage",
-        "the TLS library's own safe choice",
+        "the TLS library's secure defaults are used",
     ),
     (
         "DownstreamTlsContext.session_timeout, session_ticket_keys, disable_*_session_resumption, ocsp_staple_policy, prefer_client_ciphers, full_scan_certs_on_sni_mismatch",
-        "resumption and staples change no answer",
+        "session resumption and OCSP stapling do not affect responses",
     ),
     (
         "CertificateValidationContext.watched_directory, only_verify_leaf_cert_crl, suppress_client_ca_list",
-        "certificates come over the stream; revocation lists are refused",
+        "certificates are delivered over SDS, and CRLs are rejected",
     ),
 ];

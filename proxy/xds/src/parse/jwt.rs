@@ -118,7 +118,7 @@ fn issuer(message: &proto::JwtProvider) -> ParseResult<Issuer> {
     let Some(JwksSourceSpecifier::LocalJwks(keys)) = &message.jwks_source_specifier else {
         return Err(invalid_field(
             "local_jwks",
-            "must be given: this proxy fetches no keys",
+            "is required because this proxy does not fetch remote JWKS",
         ));
     };
     let claim_headers = each("claim_to_headers", &message.claim_to_headers, |it| {

@@ -232,13 +232,16 @@ fn add_ports(
             let bound = |value: i32| {
                 // The end is one past the last port; 65,536 stands for all that follow.
                 u16::try_from(value.min(i32::from(u16::MAX))).map_err(|_| {
-                    invalid_field("destination_port_range", format!("{value} is no port"))
+                    invalid_field(
+                        "destination_port_range",
+                        format!("{value} is not a valid port"),
+                    )
                 })
             };
             if !ranges.add(bound(range.start)?, bound(range.end)?) {
                 return Err(invalid_field(
                     "destination_port_range",
-                    "there are more ranges than this proxy keeps",
+                    "has more port ranges than this proxy supports",
                 ));
             }
             Ok(())
@@ -303,7 +306,9 @@ fn chain_match(message: &proto::FilterChainMatch) -> ParseResult<FilterChainMatc
         if star.contains('*') && name != "*" {
             return Err(invalid_field(
                 "server_names",
-                format!("{name:?}: a wildcard may stand only first, as in *.example.com"),
+                format!(
+                    "{name:?}: a wildcard is allowed only as the first label, as in *.example.com"
+                ),
             ));
         }
     }
@@ -358,7 +363,7 @@ fn filters(messages: &[proto::Filter]) -> ParseResult<(Vec<NetworkAuthzFilter>, 
             continue;
         }
         if last != Filter::Close {
-            return Err(reason("stands after a filter that ends the chain")).at_element(
+            return Err(reason("must not follow a terminal filter")).at_element(
                 "filters",
                 index,
                 &message.name,
@@ -511,7 +516,7 @@ fn tcp_hash(message: &TcpHashPolicy) -> ParseResult<HashPolicy> {
         Some(PolicySpecifier::FilterState(state)) => {
             HashSource::FilterState(state.key.as_str().into())
         }
-        None => return Err(reason("must say what to hash")),
+        None => return Err(reason("must specify a hash source")),
     };
     Ok(HashPolicy {
         source,

@@ -98,7 +98,7 @@ fn check_provided(cluster: &Cluster) -> ParseResult<()> {
     if original != provided {
         return Err(invalid_field(
             "lb_policy",
-            "CLUSTER_PROVIDED belongs to ORIGINAL_DST clusters, and they to it",
+            "must be CLUSTER_PROVIDED if and only if the cluster type is ORIGINAL_DST",
         ));
     }
     Ok(())

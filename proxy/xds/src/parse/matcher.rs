@@ -43,7 +43,7 @@ fn check_substitution(pattern: &Regex, substitution: &str) -> ParseResult<()> {
                 let group = digit as usize - '0' as usize;
                 if group > groups {
                     return Err(reason(format!(
-                        "\\{group} refers to a group that the pattern, with {groups}, does not have"
+                        "\\{group} refers to a capture group that does not exist (the pattern has {groups})"
                     )));
                 }
             }
@@ -89,7 +89,7 @@ pub(super) fn string(matcher: &proto::StringMatcher) -> ParseResult<StringMatche
         Some(MatchPattern::Custom(_)) => {
             return Err(invalid_field("custom", "is not supported by this proxy"));
         }
-        None => return Err(reason("must say what to match")),
+        None => return Err(reason("must specify a match pattern")),
     };
     Ok(StringMatcher {
         pattern,
@@ -140,7 +140,7 @@ pub(super) fn header(matcher: &route::HeaderMatcher) -> ParseResult<HeaderMatche
     if out.key.is_none() && !out.name.starts_with(':') && &*out.name != "host" {
         return Err(invalid_field(
             "name",
-            format!("{:?} is no header name", matcher.name),
+            format!("{:?} is not a valid header name", matcher.name),
         ));
     }
     out.invert = matcher.invert_match;
@@ -188,7 +188,7 @@ pub(super) fn metadata(matcher: &proto::MetadataMatcher) -> ParseResult<Metadata
 fn value(matcher: &proto::ValueMatcher) -> ParseResult<ValueMatch> {
     use proto::value_matcher::MatchPattern;
     use proto::{double_matcher, list_matcher};
-    let missing = || reason("must say what to match");
+    let missing = || reason("must specify a match pattern");
     Ok(match matcher.match_pattern.as_ref().ok_or_else(missing)? {
         MatchPattern::NullMatch(_) => ValueMatch::Null,
         MatchPattern::BoolMatch(wanted) => ValueMatch::Bool(*wanted),

@@ -82,7 +82,10 @@ pub(super) fn retry(message: &route::RetryPolicy) -> ParseResult<RetryPolicy> {
         retriable_status_codes: each(
             "retriable_status_codes",
             &message.retriable_status_codes,
-            |code| u16::try_from(*code).map_err(|_| reason(format!("{code} is no HTTP status"))),
+            |code| {
+                u16::try_from(*code)
+                    .map_err(|_| reason(format!("{code} is not a valid HTTP status code")))
+            },
         )?,
         retriable_headers: each(
             "retriable_headers",
@@ -222,7 +225,7 @@ pub(super) fn hash(message: &route::route_action::HashPolicy) -> ParseResult<Has
         Some(PolicySpecifier::FilterState(state)) => {
             HashSource::FilterState(state.key.as_str().into())
         }
-        None => return Err(reason("must say what to hash")),
+        None => return Err(reason("must specify a hash source")),
     };
     Ok(HashPolicy {
         source,

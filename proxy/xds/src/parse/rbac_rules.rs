@@ -119,7 +119,7 @@ fn permission(message: &proto::Permission) -> ParseResult<AccessMatch> {
         Some(Rule::DestinationPort(port)) => {
             return Err(invalid_field(
                 "destination_port",
-                format!("{port} is no port"),
+                format!("{port} is not a valid port"),
             ));
         }
         Some(Rule::DestinationPortRange(range)) => {
@@ -131,7 +131,7 @@ fn permission(message: &proto::Permission) -> ParseResult<AccessMatch> {
                 _ => {
                     return Err(invalid_field(
                         "destination_port_range",
-                        "must be ports in their order",
+                        "must be a valid port range with start less than end",
                     ));
                 }
             }
@@ -148,7 +148,7 @@ fn permission(message: &proto::Permission) -> ParseResult<AccessMatch> {
                 "sourced metadata and matchers are not supported by this proxy",
             ));
         }
-        None => return Err(reason("must say what is asked for")),
+        None => return Err(reason("must specify a rule")),
     })
 }
 
@@ -192,6 +192,6 @@ fn principal(message: &proto::Principal) -> ParseResult<AccessMatch> {
                 "sourced metadata, filter states and extensions are not supported by this proxy",
             ));
         }
-        None => return Err(reason("must say who asks")),
+        None => return Err(reason("must specify an identifier")),
     })
 }

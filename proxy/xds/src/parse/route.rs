@@ -243,7 +243,7 @@ pub(super) fn route_match(message: &proto::RouteMatch) -> ParseResult<RouteMatch
                 return Err(invalid_field(
                     "path_separated_prefix",
                     format!(
-                        "{prefix:?} must begin with '/', and must not end with one nor hold '?' or '#'"
+                        "{prefix:?} must begin with '/', must not end with '/', and must not contain '?' or '#'"
                     ),
                 ));
             }

@@ -218,7 +218,7 @@ fn expression(source: &str) -> ParseResult<Format> {
         .or_else(|| header("response.headers[", "RESP"))
         .ok_or_else(|| {
             reason(format!(
-                "{source:?} is no text, header or attribute that this proxy knows"
+                "{source:?} is not a string literal, header or attribute that this proxy supports"
             ))
         })?;
     Format::parse(&format).map_err(|error| invalid_field("header", error.to_string()))

@@ -63,7 +63,7 @@ pub(super) fn secret(message: &proto::Secret) -> ParseResult<Secret> {
                 "is not supported by this proxy",
             ));
         }
-        None => return Err(reason("must hold something")),
+        None => return Err(reason("must specify a secret type")),
     };
     Ok(Secret {
         name: message.name.as_str().into(),

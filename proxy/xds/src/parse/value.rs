@@ -133,7 +133,7 @@ pub(super) fn texts(values: &[String]) -> Vec<Arc<str>> {
 
 pub(super) fn header_name(name: &str) -> ParseResult<HeaderName> {
     HeaderName::from_bytes(name.as_bytes())
-        .map_err(|_| reason(format!("{name:?} is no header name")))
+        .map_err(|_| reason(format!("{name:?} is not a valid header name")))
 }
 
 pub(super) fn optional_header_name(field: &str, name: &str) -> ParseResult<Option<HeaderName>> {
@@ -152,7 +152,7 @@ pub(super) fn status(code: u32) -> ParseResult<StatusCode> {
         .ok()
         .filter(|code| (200..600).contains(code))
         .and_then(|code| StatusCode::from_u16(code).ok())
-        .ok_or_else(|| reason(format!("{code} is no HTTP status from 200 to 599")))
+        .ok_or_else(|| reason(format!("{code} is not an HTTP status code from 200 to 599")))
 }
 
 pub(super) fn port(port: u32) -> ParseResult<u16> {
@@ -162,7 +162,7 @@ pub(super) fn port(port: u32) -> ParseResult<u16> {
 pub(super) fn ip(address: &str) -> ParseResult<IpAddr> {
     address
         .parse()
-        .map_err(|_| reason(format!("{address:?} is no IP address")))
+        .map_err(|_| reason(format!("{address:?} is not a valid IP address")))
 }
 
 /// The address and port of a socket address, whose host may be a name.
@@ -280,7 +280,12 @@ pub(super) fn struct_labels(fields: &google::Struct) -> ParseResult<Vec<(Arc<str
             {
                 Some(google::value::Kind::BoolValue(value)) => Arc::from(value.to_string()),
                 Some(google::value::Kind::NumberValue(value)) => Arc::from(value.to_string()),
-                _ => return Err(invalid_field(name, "must be text, a number or a boolean")),
+                _ => {
+                    return Err(invalid_field(
+                        name,
+                        "must be a string, a number or a boolean",
+                    ));
+                }
             },
         };
         labels.push((Arc::from(name.as_str()), value));

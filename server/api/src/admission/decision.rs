@@ -189,7 +189,7 @@ impl Decisions {
 fn mutation(input: &Value, new: &Value) -> Result<Diff, Status> {
     if meta::name(input) != meta::name(new) || meta::namespace(input) != meta::namespace(new) {
         return Err(Status::internal(
-            "it changed the object's name or namespace, which stay as requested",
+            "an admission plugin must not change the object's name or namespace",
         ));
     }
     Ok(Diff::between(input, new))

@@ -387,7 +387,11 @@ impl<'a> Review<'a> {
         match plugin {
             Plugin::Builtin(plugin) if plugin.handles(self) => {
                 plugin.admit(self).inspect_err(|status| {
-                    tracing::debug!(plugin = plugin.name(), code = status.code, "refused");
+                    tracing::debug!(
+                        plugin = plugin.name(),
+                        code = status.code,
+                        "admission plugin rejected the request"
+                    );
                 })
             }
             _ => Ok(()),

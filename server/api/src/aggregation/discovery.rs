@@ -51,14 +51,14 @@ async fn cached_document(aggregator: &Aggregation, remote: &Remote, what: &'stat
     };
     let result = match remote.is_available {
         true => fetch(aggregator, remote, path).await,
-        false => Err("it is not there".to_owned()),
+        false => Err("the APIService is not available".to_owned()),
     };
     let result = result.and_then(|bytes| {
         let read = serde_json::from_slice(&bytes);
         read.map(Arc::new).map_err(|error| error.to_string())
     });
     if let Err(error) = &result {
-        tracing::debug!(name = remote.name, what, %error, "an aggregated server");
+        tracing::debug!(name = remote.name, what, %error, "failed to fetch a document from an extension API server");
     }
     let entry = Entry {
         fetched_at: Instant::now(),

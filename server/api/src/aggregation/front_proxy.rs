@@ -38,7 +38,9 @@ impl Certificate {
         let stored = store
             .read(&SECRET.key(NAMESPACE, CA_SECRET))
             .map_err(|status| status.message)?
-            .ok_or_else(|| format!("there is no secret {NAMESPACE}/{CA_SECRET} yet"))?;
+            .ok_or_else(|| {
+                format!("front-proxy CA secret {NAMESPACE}/{CA_SECRET} does not exist yet")
+            })?;
         let mut issued = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(cached) = issued.as_ref()
             && cached.revision == stored.mod_revision
@@ -70,5 +72,7 @@ pub(crate) fn load_ca(stored: &Stored) -> Result<CertificateAuthority, String> {
         bytes.and_then(|bytes| String::from_utf8(bytes).map_err(|error| error.to_string()))
     };
     let parsed = CertificateAuthority::from_pem(&part("tls.crt")?, &part("tls.key")?);
-    parsed.map_err(|error| format!("secret {NAMESPACE}/{CA_SECRET}: {error}"))
+    parsed.map_err(|error| {
+        format!("invalid front-proxy CA in secret {NAMESPACE}/{CA_SECRET}: {error}")
+    })
 }

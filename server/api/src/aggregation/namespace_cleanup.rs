@@ -29,7 +29,7 @@ pub(crate) async fn delete(aggregator: &Aggregation, namespace: &str) -> Result<
         Status::forbidden(
             NAMESPACE,
             namespace,
-            &format!("it is not empty yet: {error}"),
+            &format!("the namespace is not empty yet: {error}"),
         )
     })
 }
@@ -77,7 +77,7 @@ async fn delete_from_server(
         }
         if let Some(remaining) = list(aggregator, remote, &page, "items").await?.first() {
             result = Err(format!(
-                "{plural}.{} {:?} is still there",
+                "{plural}.{} {:?} still exists",
                 remote.group,
                 meta::name(remaining)
             ));

@@ -115,7 +115,10 @@ impl Authorizer {
         let mut rules = self.rules.clone();
         let reached = rules.wait_for(|rules| rules.revision >= revision);
         if tokio::time::timeout(SYNC_TIMEOUT, reached).await.is_err() {
-            tracing::warn!(revision, "RBAC rules did not reach a write in time");
+            tracing::warn!(
+                revision,
+                "timed out waiting for an RBAC change to take effect"
+            );
         }
     }
 }

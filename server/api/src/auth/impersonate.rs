@@ -35,7 +35,7 @@ impl Impersonation {
     fn read(headers: &HeaderMap) -> Result<Option<Impersonation>, Status> {
         let text = |value: &HeaderValue| {
             let text = std::str::from_utf8(value.as_bytes()).map(str::to_owned);
-            text.map_err(|_| Status::bad_request("a header that impersonates is not UTF-8"))
+            text.map_err(|_| Status::bad_request("an impersonation header is not valid UTF-8"))
         };
         let first = |name: &str| headers.get(name).map_or(Ok(String::new()), text);
         let mut impersonation = Impersonation {

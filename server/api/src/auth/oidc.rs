@@ -90,7 +90,11 @@ impl Issuers {
         let provider = providers.find(|provider| provider.issuer.url == issuer)?;
         let user = provider.user(&token, now).await;
         let user = user.inspect_err(|error| {
-            tracing::debug!(issuer = provider.issuer.url, error, "a token is refused");
+            tracing::debug!(
+                issuer = provider.issuer.url,
+                error,
+                "rejected an OIDC token"
+            );
         });
         user.ok().map(identity)
     }
@@ -101,7 +105,7 @@ impl Provider {
         token::check(token, &self.issuer.audiences, now)?;
         let cached = self.keys.keys_for(token).await;
         if token.verify(&cached).is_err() {
-            return Err("none of the issuer's keys has signed it".to_owned());
+            return Err("the signature matches none of the issuer's keys".to_owned());
         }
         self.issuer
             .user(token.claims())

@@ -44,7 +44,7 @@ pub(crate) async fn run(registry: &Arc<Registry>, client_ca: &str) {
         let all_available = match sync(&caller, client_ca).await {
             Ok(all_available) => all_available,
             Err(error) => {
-                tracing::warn!(%error, "the APIServices are not up to date");
+                tracing::warn!(%error, "failed to sync APIServices");
                 false
             }
         };

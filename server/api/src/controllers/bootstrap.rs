@@ -103,7 +103,10 @@ pub(crate) async fn ensure(
         let kind = served
             .find_kind(meta::api_version(&object), meta::kind(&object))
             .ok_or_else(|| {
-                Status::internal(format!("bootstrap: no kind {}", meta::kind(&object)))
+                Status::internal(format!(
+                    "bootstrap object has unknown kind {}",
+                    meta::kind(&object)
+                ))
             })?;
         if *kind == *kinds::SERVICE && meta::name(&object) == API_SERVICE {
             object["spec"]["clusterIP"] = config.service_network.api_address().to_string().into();

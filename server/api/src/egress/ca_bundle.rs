@@ -60,9 +60,9 @@ fn system_ca_bundle() -> Result<Vec<u8>, String> {
     let mut found = SYSTEM_CA_PATHS
         .iter()
         .filter_map(|path| std::fs::read(path).ok());
-    found
-        .next()
-        .ok_or_else(|| "no caBundle, and this server has no authorities installed".to_owned())
+    found.next().ok_or_else(|| {
+        "no caBundle is set and no system CA bundle is installed on this server".to_owned()
+    })
 }
 
 /// Many webhooks sign their certificate themselves and give it as its own authority, which rustls alone takes for none.

@@ -77,7 +77,7 @@ impl NodeClient {
             .insert(header::HOST, self.host.clone());
         let response = tokio::time::timeout(DIAL_TIMEOUT, self.sender.send_request(request)).await;
         response
-            .map_err(|_| dial_error(&self.description, &"no answer in time"))?
+            .map_err(|_| dial_error(&self.description, &"timed out waiting for a response"))?
             .map_err(|error| dial_error(&self.description, &error))
     }
 
@@ -143,7 +143,7 @@ where
     // Ends with the connection: when either side closes, or the client drops the response.
     tokio::spawn(async move {
         if let Err(error) = connection.with_upgrades().await {
-            tracing::debug!(%error, "a connection onward ended");
+            tracing::debug!(%error, "upstream connection closed with an error");
         }
     });
     Ok(sender)
@@ -182,13 +182,13 @@ async fn splice(client: OnUpgrade, upstream: OnUpgrade) {
     let (client, upstream) = match (client.await, upstream.await) {
         (Ok(client), Ok(upstream)) => (client, upstream),
         (Err(error), _) | (_, Err(error)) => {
-            tracing::debug!(%error, "a stream was not upgraded");
+            tracing::debug!(%error, "failed to upgrade a proxied connection");
             return;
         }
     };
     let (mut client, mut upstream) = (TokioIo::new(client), TokioIo::new(upstream));
     if let Err(error) = tokio::io::copy_bidirectional(&mut client, &mut upstream).await {
-        tracing::debug!(%error, "a stream was cut");
+        tracing::debug!(%error, "upgraded connection closed with an error");
     }
 }
 

@@ -61,7 +61,7 @@ impl Address {
             .map_err(|error| format!("url {url:?}: {error}"))?;
         let host = uri.host().unwrap_or("").trim_matches(['[', ']']);
         if host.is_empty() || uri.scheme_str() != Some("https") {
-            return Err(format!("url {url:?}: it names no host by https"));
+            return Err(format!("url {url:?}: must use https and have a host"));
         }
         Ok(Address {
             location: Location::Host(host.to_owned()),
@@ -156,12 +156,13 @@ async fn post(
     let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES)
         .collect()
         .await
-        .map_err(|error| format!("reading the answer: {error}"))?
+        .map_err(|error| format!("failed to read the response: {error}"))?
         .to_bytes();
     if !code.is_success() {
-        return Err(format!("the server answered with {code}"));
+        return Err(format!("the server responded with {code}"));
     }
-    serde_json::from_slice(&body).map_err(|error| format!("the answer is not JSON: {error}"))
+    serde_json::from_slice(&body)
+        .map_err(|error| format!("the response is not valid JSON: {error}"))
 }
 
 #[cfg(test)]

@@ -41,7 +41,7 @@ pub(crate) fn services(handler: &Arc<Handler>, others: GrpcServices) -> GrpcServ
         (Ok(current), Ok(older)) => services.with(current).with(older),
         (Err(error), _) | (_, Err(error)) => {
             // Only our own descriptors can cause it.
-            tracing::error!(%error, "gRPC reflection is not served");
+            tracing::error!(%error, "failed to enable gRPC reflection");
             services
         }
     }

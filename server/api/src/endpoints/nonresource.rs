@@ -131,7 +131,9 @@ pub(crate) async fn serve(
             }
             Ok(response)
         }
-        Route::Resource { .. } => Err(Status::internal("a resource is no page")),
+        Route::Resource { .. } => Err(Status::internal(
+            "a resource route reached the non-resource handler",
+        )),
     }
 }
 

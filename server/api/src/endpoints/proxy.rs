@@ -67,7 +67,7 @@ async fn forward(
     let (prefix, _) = split(request.uri().path());
     let address = Address::parse(&target.name).ok_or_else(|| {
         Status::bad_request(format!(
-            "invalid {} request {:?}: it has the form [http:|https:]NAME[:PORT]",
+            "invalid {} request {:?}: expected [http:|https:]NAME[:PORT]",
             target.kind.singular(),
             target.name
         ))
@@ -149,7 +149,7 @@ fn redirect(request: &Request<Bytes>) -> Result<Response<Body>, Status> {
         .map(|query| format!("?{query}"))
         .unwrap_or_default();
     let to = HeaderValue::from_str(&format!("{}/{query}", uri.path()))
-        .map_err(|_| Status::bad_request("this path cannot be redirected"))?;
+        .map_err(|_| Status::bad_request("the request path cannot be redirected"))?;
     let mut response = Response::new(respond::empty());
     *response.status_mut() = StatusCode::MOVED_PERMANENTLY;
     response.headers_mut().insert(header::LOCATION, to);
@@ -222,7 +222,7 @@ fn upstream_request(
     *upstream.method_mut() = parts.method;
     *upstream.uri_mut() = uri
         .parse()
-        .map_err(|_| Status::bad_request("this path cannot be passed on"))?;
+        .map_err(|_| Status::bad_request("the request path cannot be proxied"))?;
     let upgrades = parts.headers.contains_key(header::UPGRADE);
     let headers = upstream.headers_mut();
     for (name, value) in &parts.headers {

@@ -74,14 +74,14 @@ impl Audit {
             .family(
                 "apiserver_audit_event_total",
                 MetricType::Counter,
-                "Audit events.",
+                "Number of audit events generated.",
             )
             .sample(&Labels::new(), events);
         encoder
             .family(
                 "apiserver_audit_error_total",
                 MetricType::Counter,
-                "Audit events that were lost.",
+                "Number of audit events that were dropped.",
             )
             .sample(&Labels::new().with("plugin", "log"), lost);
         out

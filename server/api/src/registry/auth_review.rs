@@ -120,7 +120,9 @@ async fn review_token(caller: &Caller<'_>, spec: &Value) -> Result<Value, Status
             "user": user_info(&identity),
             "audiences": accepted.into_iter().filter(|it| claims.is_for(it)).collect::<Vec<_>>(),
         }),
-        None => json!({ "user": {}, "error": "the token's account or pod is gone" }),
+        None => {
+            json!({ "user": {}, "error": "the token's service account or bound object no longer exists" })
+        }
     })
 }
 

@@ -61,7 +61,10 @@ fn components(store: &Store) -> Result<Vec<Value>, Status> {
         component
     };
     let status = store.replica().status();
-    let leaderless = status.leader.is_none().then_some("no server leads");
+    let leaderless = status
+        .leader
+        .is_none()
+        .then_some("the cluster has no leader");
     let parts = LEADER_COMPONENTS.map(|name| component(name, leaderless));
     let mut components = Vec::from(parts);
     // The leader publishes who answers it.
@@ -75,7 +78,7 @@ fn components(store: &Store) -> Result<Vec<Value>, Status> {
         let address: Option<SocketAddr> = member.api_address.parse().ok();
         let address = address.map(|address| Value::from(address.ip().to_string()));
         let is_reachable = address.is_some_and(|address| reachable.contains(&&address));
-        let error = (!is_reachable).then_some("the server does not answer the leader");
+        let error = (!is_reachable).then_some("the server is not reachable from the leader");
         components.push(component(&member.name, error));
     }
     Ok(components)

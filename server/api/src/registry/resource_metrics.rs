@@ -96,11 +96,11 @@ async fn node_usage(usage: &ResourceMetrics, node: &str) -> Option<Arc<NodeUsage
             Some(Arc::new(used))
         }
         Ok(Err(status)) => {
-            tracing::debug!(node, error = %status, "a node does not say what it uses");
+            tracing::debug!(node, error = %status, "failed to fetch resource usage from a node");
             None
         }
         Err(_) => {
-            tracing::debug!(node, "a node does not say in time what it uses");
+            tracing::debug!(node, "timed out fetching resource usage from a node");
             None
         }
     };
@@ -128,7 +128,7 @@ pub(crate) async fn list(
         revision,
         continue_token: String::new(),
         remaining: None,
-        items: answered(usage, queries).await?,
+        items: collect_metrics(usage, queries).await?,
     })
 }
 
@@ -137,7 +137,7 @@ pub(crate) async fn get(usage: &ResourceMetrics, target: &Target) -> Result<Docu
     let key = source(&target.kind).key(target.namespace(), &target.name);
     let object = usage.store.read_value(&key)?;
     let queries = object.and_then(|object| MetricsQuery::of(&target.kind, &object));
-    let mut results = answered(usage, queries.into_iter().collect()).await?;
+    let mut results = collect_metrics(usage, queries.into_iter().collect()).await?;
     let missing = || Status::not_found(&target.kind, &target.name);
     results.pop().ok_or_else(missing)
 }
@@ -227,7 +227,7 @@ fn go_duration(duration: SignedDuration) -> String {
 }
 
 /// Asks the nodes that run these, each once.
-async fn answered(
+async fn collect_metrics(
     usage: &ResourceMetrics,
     queries: Vec<MetricsQuery>,
 ) -> Result<Vec<Document>, Status> {

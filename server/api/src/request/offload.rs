@@ -151,7 +151,7 @@ mod tests {
             if_large(MIN_BYTES).await;
             // Timers and wakeups keep working on the executor.
             tokio::time::sleep(Duration::from_millis(1)).await;
-            started.send(()).expect("the runtime waits");
+            started.send(()).expect("the runtime task is still waiting");
             may_finish.recv_timeout(Duration::from_secs(60))
         }));
         let other_task = async {

@@ -181,7 +181,9 @@ pub(crate) fn document(encoding: Encoding, code: StatusCode, json: Vec<u8>) -> R
                 });
             match yaml {
                 Ok(yaml) => bytes(code, "application/yaml", yaml),
-                Err(error) => failure(&Status::internal(format!("writing YAML: {error}"))),
+                Err(error) => failure(&Status::internal(format!(
+                    "failed to encode the response as YAML: {error}"
+                ))),
             }
         }
         Encoding::Protobuf => {
@@ -193,7 +195,7 @@ pub(crate) fn document(encoding: Encoding, code: StatusCode, json: Vec<u8>) -> R
                 Ok(message) => bytes(code, protobuf::MEDIA_TYPE, message),
                 // Such as a custom resource.
                 Err(error) => {
-                    tracing::debug!(error, "an object without a form in protobuf");
+                    tracing::debug!(error, "failed to encode the response as protobuf");
                     failure(&not_acceptable())
                 }
             }

@@ -301,7 +301,7 @@ mod tests {
             "/apis/storagemigration.k8s.io",
         ] {
             let actual = message(path);
-            assert!(actual.starts_with(&plain) && actual.contains("nothing has to be migrated"));
+            assert!(actual.starts_with(&plain) && actual.contains("no migration is needed"));
         }
         assert!(message("/apis/apps/v1beta1/deployments").ends_with("are served as apps/v1"));
         assert_eq!(message("/apis/example.com/v1/tabs"), plain);

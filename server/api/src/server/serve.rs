@@ -94,7 +94,7 @@ pub async fn serve<L: Listener>(
         let (io, peer) = match accepted {
             Ok(accepted) => accepted,
             Err(error) => {
-                tracing::warn!(%error, "accepting a connection");
+                tracing::warn!(%error, "failed to accept a connection");
                 tokio::time::sleep(ACCEPT_BACKOFF).await;
                 continue;
             }
@@ -107,7 +107,7 @@ pub async fn serve<L: Listener>(
         connections.spawn(async move {
             let _slot = slot;
             if let Err(error) = connection.await {
-                tracing::debug!(%peer, %error, "connection ended");
+                tracing::debug!(%peer, %error, "connection closed with an error");
             }
         });
         // Finished connections are reaped as new ones come, so that the set does not grow.
@@ -155,7 +155,7 @@ async fn serve_tls(
             verifier.verify_chain(chain, UnixTime::now())
         });
         if let Err(error) = &verified {
-            tracing::debug!(%error, "a client's certificate");
+            tracing::debug!(%error, "ignoring an untrusted client certificate");
         }
         verified.is_ok()
     });
@@ -272,7 +272,7 @@ impl Port {
         };
         let early_end = async {
             tokio::select! {
-                () = idle_timeout => Err("no request came in time"),
+                () = idle_timeout => Err("timed out waiting for the first request"),
                 () = shutdown.cancelled() => Ok(()),
                 () = close.cancelled() => Ok(()),
             }
@@ -320,13 +320,13 @@ fn handle_request(
                 }
                 Ok(Err(error)) => {
                     let status = trireme_model::status::Status::bad_request(format!(
-                        "reading the request body: {error}"
+                        "failed to read the request body: {error}"
                     ));
                     return respond::failure(&status);
                 }
                 Err(_) => {
                     let status = trireme_model::status::Status::timeout(
-                        "the request body did not arrive in time",
+                        "timed out reading the request body",
                         0,
                     );
                     return respond::failure(&status);
@@ -334,7 +334,7 @@ fn handle_request(
             }
         };
         let request = Request::from_parts(parts, bytes);
-        let result = dashboard::answer(&api, pages.as_deref(), identity, request).await;
+        let result = dashboard::handle_http(&api, pages.as_deref(), identity, request).await;
         result.unwrap_or_else(|status| respond::failure(&status))
     })
 }

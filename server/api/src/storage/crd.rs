@@ -67,7 +67,10 @@ impl CrdCache {
         let mut reached = self.synced_revision.clone();
         let synced = reached.wait_for(|reached| *reached >= revision);
         if tokio::time::timeout(SYNC_TIMEOUT, synced).await.is_err() {
-            tracing::warn!(revision, "the kinds did not reach a definition in time");
+            tracing::warn!(
+                revision,
+                "timed out waiting for the served kinds to reflect a CRD change"
+            );
         }
     }
 
@@ -102,7 +105,12 @@ impl CrdWatcher {
             Err(error) => Err(error.to_string()),
         };
         let definition = definition
-            .inspect_err(|error| tracing::warn!(error, "a definition brings no kind"))
+            .inspect_err(|error| {
+                tracing::warn!(
+                    error,
+                    "failed to parse a stored CRD; its resources are not served"
+                )
+            })
             .ok();
         let entry = (kv.mod_revision, definition);
         self.crds.insert(kv.key.clone(), entry);
@@ -116,7 +124,7 @@ impl CrdWatcher {
             let (kinds, rejected) = Kinds::serving(definitions.filter_map(|(_, it)| it.as_ref()));
             for error in rejected {
                 // Such as Istio's own definitions, whose kinds are served without them.
-                tracing::debug!(%error, "a definition brings no kind");
+                tracing::debug!(%error, "ignoring a CRD whose kind cannot be added");
             }
             self.kinds.send_replace(Arc::new(kinds));
         }
@@ -125,7 +133,7 @@ impl CrdWatcher {
 }
 
 impl WatchCache for CrdWatcher {
-    const DESCRIPTION: &'static str = "definitions";
+    const DESCRIPTION: &'static str = "CRDs";
 
     fn reload(&mut self, store: &Store) -> Result<Revision, String> {
         let (kvs, revision) = store

@@ -56,8 +56,9 @@ impl Stored {
 
     /// The object with its resourceVersion.
     pub fn value(&self) -> Result<Value, Status> {
-        let mut value: Value = serde_json::from_slice(&self.raw)
-            .map_err(|error| Status::internal(format!("a stored object is not JSON: {error}")))?;
+        let mut value: Value = serde_json::from_slice(&self.raw).map_err(|error| {
+            Status::internal(format!("failed to parse a stored object as JSON: {error}"))
+        })?;
         meta::set_resource_version(&mut value, &self.mod_revision.to_string());
         Ok(value)
     }
@@ -65,14 +66,16 @@ impl Stored {
     /// The object without its version, and without the managers of its fields, which are half of a small object: for who
     /// looks at some fields of many objects.
     pub fn decode_partial(&self) -> Result<Value, Status> {
-        meta::read_unmanaged(&self.raw)
-            .map_err(|error| Status::internal(format!("a stored object is not JSON: {error}")))
+        meta::read_unmanaged(&self.raw).map_err(|error| {
+            Status::internal(format!("failed to parse a stored object as JSON: {error}"))
+        })
     }
 
     /// Whether the object is on its way out.
     pub fn is_terminating(&self) -> Result<bool, Status> {
-        partial_decode::is_terminating(&self.raw)
-            .map_err(|error| Status::internal(format!("a stored object is not JSON: {error}")))
+        partial_decode::is_terminating(&self.raw).map_err(|error| {
+            Status::internal(format!("failed to parse a stored object as JSON: {error}"))
+        })
     }
 
     /// Bytes that [`write_json`](Self::write_json) appends at most, where the object was written by this crate.
@@ -189,11 +192,12 @@ impl Store {
     /// The bytes under which `object` is kept.
     pub fn encode(&self, object: &Value) -> Result<Bytes, Status> {
         let Value::Object(map) = object else {
-            return Err(Status::internal("an object to store is not a map"));
+            return Err(Status::internal("the object to store is not a JSON object"));
         };
         let mut bytes = Vec::with_capacity(INITIAL_BUFFER_BYTES);
-        serde_json::to_writer(&mut bytes, &MetadataFirst(map))
-            .map_err(|error| Status::internal(format!("writing an object as JSON: {error}")))?;
+        serde_json::to_writer(&mut bytes, &MetadataFirst(map)).map_err(|error| {
+            Status::internal(format!("failed to encode the object as JSON: {error}"))
+        })?;
         self.within_limit(bytes)
     }
 
@@ -305,7 +309,7 @@ impl Store {
             Ok(Reply::Txn(reply)) => Ok(reply),
             Ok(Reply::Rejected { reason }) => Err(Status::internal(reason)),
             Ok(Reply::Compacted { .. }) => Err(Status::internal(
-                "a transaction was answered as a compaction",
+                "received a compaction reply to a transaction",
             )),
             Err(error) => Err(propose_error(error)),
         }
@@ -319,7 +323,7 @@ impl Store {
         match tokio::time::timeout(CATCH_UP_TIMEOUT, self.replica.read_barrier()).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(error)) => Err(error.to_string()),
-            Err(_) => Err("the leader did not confirm a read in time".to_owned()),
+            Err(_) => Err("timed out waiting for the leader to confirm a read".to_owned()),
         }
     }
 }
@@ -341,18 +345,20 @@ pub(crate) fn range_error(error: RangeError) -> Status {
             Status::expired(format!("too old resource version: {requested} ({oldest})"))
         }
         RangeError::Future { requested, newest } => errors::version_too_large(requested, newest),
-        RangeError::Storage(message) => Status::internal(format!("reading the store: {message}")),
+        RangeError::Storage(message) => {
+            Status::internal(format!("failed to read from storage: {message}"))
+        }
     }
 }
 
 fn propose_error(error: ProposeError) -> Status {
     match error {
         ProposeError::NoLeader(_) => errors::unavailable(format!(
-            "the cluster has no leader at the moment, so that nothing was written; try again ({error})"
+            "the cluster has no leader at the moment, so nothing was written; try again ({error})"
         )),
         ProposeError::DiskFull(location) => Status::unavailable(format!(
-            "nothing was written because the disk of a server is full: {location}; free space there and writes go on \
-             by themselves, reads go on meanwhile"
+            "nothing was written because the disk of a server is full: {location}; writes resume automatically \
+             once space is freed, and reads are not affected"
         )),
         ProposeError::TooLarge { limit, .. } => errors::too_large(limit),
         ProposeError::ClusterVersion { .. } | ProposeError::Encryption(_) => {

@@ -198,7 +198,7 @@ async fn poll_until(cluster: &Cluster, path: &str, wanted: impl Fn(&Value) -> bo
         }
     };
     let response = tokio::time::timeout(TEST_TIMEOUT, polling).await;
-    response.unwrap_or_else(|_| panic!("{path} was never as wanted"))
+    response.unwrap_or_else(|_| panic!("timed out waiting for the expected response from {path}"))
 }
 
 fn has_reason(reason: &'static str) -> impl Fn(&Value) -> bool {
@@ -330,7 +330,7 @@ async fn extension_api_server_serves_its_group() {
     let early = cluster
         .as_user(&controller, "PUT", &finalize, namespace.clone())
         .await;
-    early.assert_error(403, "Forbidden", "tabs.example.com \"left\" is still there");
+    early.assert_error(403, "Forbidden", "tabs.example.com \"left\" still exists");
     cluster
         .as_user(&controller, "PUT", &finalize, namespace)
         .await
@@ -369,5 +369,5 @@ async fn each_served_group_has_an_api_service() {
     taken["metadata"]["resourceVersion"] =
         cluster.get(&of("v1.apps")).await.ok()["metadata"]["resourceVersion"].clone();
     let rejected = cluster.call("PUT", &of("v1.apps"), taken).await;
-    rejected.assert_error(422, "Invalid", "served by the cluster itself");
+    rejected.assert_error(422, "Invalid", "is built in and cannot be served");
 }

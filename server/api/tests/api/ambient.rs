@@ -73,7 +73,7 @@ async fn pods_enrolled_by_namespace_are_annotated() {
     assert!(
         is_marked(
             labelled("misspelt", LABEL, "off"),
-            &["has no effect; it is"]
+            &["has no effect; valid values are"]
         )
         .await
     );
@@ -81,7 +81,7 @@ async fn pods_enrolled_by_namespace_are_annotated() {
     assert!(!is_marked(labelled("sidecar", "sidecar.istio.io/inject", "true"), &[]).await);
     let mut host = pod("host");
     host["spec"]["hostNetwork"] = true.into();
-    assert!(!is_marked(host, &["it is in the host's network"]).await);
+    assert!(!is_marked(host, &["it uses the host network"]).await);
 }
 
 #[tokio::test]
@@ -127,12 +127,12 @@ async fn sidecar_only_features_produce_warnings() {
     let rule = json!({"metadata": {"name": "r"}, "spec": {"host": "*.example.com", "trafficPolicy": {"tls": tls}}});
     let response = cluster.call("POST", rules, rule).await;
     let headers = format!("{:?}", response.headers);
-    let files = "spec.trafficPolicy.tls.clientCertificate, spec.trafficPolicy.tls.privateKey: only a sidecar has files";
+    let files = "spec.trafficPolicy.tls.clientCertificate, spec.trafficPolicy.tls.privateKey: file paths require a sidecar";
     assert!(headers.contains(&format!("\\\"{files}")), "{headers}");
 
     // Where its pods will have a sidecar, a template may ask for all of it.
     let both = label_default(&cluster, json!({"istio-injection": "enabled"})).await;
-    assert_warnings(both, &["asks for sidecars too"]);
+    assert_warnings(both, &["also enables sidecar injection"]);
     let mut with_sidecar = pod("b");
     with_sidecar["metadata"]["annotations"] = json!({"sidecar.istio.io/proxyCPU": "1"});
     assert_warnings(

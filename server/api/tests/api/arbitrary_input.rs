@@ -118,8 +118,5 @@ async fn arbitrary_input_never_causes_a_server_error() {
         }
     }
     assert_eq!(wrong, [""; 0]);
-    assert!(
-        accepted > 20,
-        "only {accepted} requests got through all checks"
-    );
+    assert!(accepted > 20, "only {accepted} requests passed all checks");
 }

@@ -313,7 +313,7 @@ fn cases() -> Vec<Case> {
             "the name of the object (here) does not match the name on the URL (there)",
         ),
         case(
-            "update of nothing",
+            "update of a missing object",
             "PUT",
             format!("{CONFIG_MAPS}/gone"),
             config_map("gone", "y"),
@@ -322,7 +322,7 @@ fn cases() -> Vec<Case> {
             "configmaps \"gone\" not found",
         ),
         case(
-            "deletion of nothing",
+            "delete of a missing object",
             "DELETE",
             format!("{CONFIG_MAPS}/gone"),
             Value::Null,
@@ -331,7 +331,7 @@ fn cases() -> Vec<Case> {
             "configmaps \"gone\" not found",
         ),
         case(
-            "get of nothing",
+            "get of a missing object",
             "GET",
             format!("{PODS}/gone"),
             Value::Null,
@@ -358,7 +358,7 @@ fn cases() -> Vec<Case> {
             "could not find the requested resource",
         ),
         case(
-            "method that is none",
+            "unsupported method",
             "PUT",
             PODS,
             pod("a"),
@@ -451,7 +451,7 @@ fn cases() -> Vec<Case> {
             "field is immutable",
         ),
         case(
-            "patch that is none",
+            "unsupported patch type",
             "PATCH",
             format!("{CONFIG_MAPS}/there"),
             ("application/json", "{}"),
@@ -502,7 +502,7 @@ fn cases() -> Vec<Case> {
             "fieldManager: Required value",
         ),
         case(
-            "address outside the block",
+            "ClusterIP outside the Service CIDR",
             "POST",
             SERVICES,
             json!({"metadata": {"name": "s"}, "spec": {"clusterIP": "10.99.0.1", "ports": [{"port": 80}]}}),
@@ -584,14 +584,14 @@ async fn bad_input_gets_kubernetes_errors_and_changes_nothing() {
     }
     assert!(
         wrong.is_empty(),
-        "{} wrong:\n{}",
+        "{} cases failed:\n{}",
         wrong.len(),
         wrong.join("\n")
     );
     assert_eq!(
         cluster.replica.revision(),
         before,
-        "a refused request changed something"
+        "a rejected request changed the store"
     );
 }
 

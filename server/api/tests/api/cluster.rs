@@ -234,7 +234,7 @@ impl WatchEvents {
             }
             let frame = tokio::time::timeout(TEST_TIMEOUT, self.body.frame())
                 .await
-                .expect("no event in time")?;
+                .expect("timed out waiting for a watch event")?;
             if let Ok(data) = frame.unwrap().into_data() {
                 self.buffer.extend_from_slice(&data);
             }

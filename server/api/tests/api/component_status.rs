@@ -59,10 +59,7 @@ async fn unserved_api_suggests_an_alternative() {
             "/apis/resource.k8s.io/v1beta2/devicetaintrules",
             "in their ResourceSlices",
         ),
-        (
-            "/apis/storagemigration.k8s.io/v1",
-            "nothing has to be migrated",
-        ),
+        ("/apis/storagemigration.k8s.io/v1", "no migration is needed"),
         (
             "/apis/extensions/v1beta1/namespaces/a/ingresses",
             "ingresses are served as networking.k8s.io/v1",

@@ -282,7 +282,7 @@ async fn validation_errors_name_their_fields() {
                 "n",
                 json!([{"name": "d", "allowMultipleAllocations": true, "capacity": {"c": portions}}]),
             ),
-            "whole number of steps",
+            "multiple of step",
         ),
     ] {
         cluster

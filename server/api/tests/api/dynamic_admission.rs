@@ -171,7 +171,10 @@ async fn hung_webhook_blocks_only_matching_requests() {
     let waits = async { (waits.await, started.elapsed()) };
     let ((waited, long), (passed, short)) = tokio::join!(waits, passes);
     passed.ok();
-    assert!(short < long, "{short:?} beside {long:?}");
+    assert!(
+        short < long,
+        "the unaffected request took {short:?}, the blocked one {long:?}"
+    );
     let message = "failed calling webhook \"maps.example.com\": failed to call webhook: Post \"https://127.0.0.1:";
     assert!(
         waited.body["message"]

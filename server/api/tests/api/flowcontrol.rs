@@ -196,7 +196,10 @@ async fn flooding_client_does_not_starve_another() {
             .ok();
         let meanwhile = completed.load(Ordering::Acquire) - before;
         // In one line with them it would be behind nearly all.
-        assert!(meanwhile < LOOPS / 2, "{meanwhile} answers came first");
+        assert!(
+            meanwhile < LOOPS / 2,
+            "{meanwhile} requests completed first"
+        );
     }
     done.store(true, Ordering::Release);
     while let Some(ended) = loops.join_next().await {

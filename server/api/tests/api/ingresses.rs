@@ -64,17 +64,20 @@ async fn dangling_references_produce_warnings() {
     let actual = warnings(&created);
     created.ok();
     let wanted = [
-        "there is no IngressClass 'nginx': until somebody defines it",
-        "annotations without an effect here: nginx.ingress.kubernetes.io/proxy-body-size\"",
-        "spec.rules[0].http.paths[0].path: no request is for '/a(': unclosed group",
-        "spec.rules[0].http.paths[0].backend.resource: only Services are served",
+        "IngressClass 'nginx' not found: the built-in gateway serves this Ingress",
+        "unsupported annotations have no effect: nginx.ingress.kubernetes.io/proxy-body-size\"",
+        "spec.rules[0].http.paths[0].path: '/a(' matches no request: unclosed group",
+        "spec.rules[0].http.paths[0].backend.resource: only Service backends are supported",
         "spec.rules[0].http.paths[1].backend.service: Service 'kubernetes' has no port 'http'",
-        "spec.rules[0].http.paths[3].backend.service: there is no Service 'gone'",
-        "spec.tls[0].secretName: there is no Secret 'lost'",
+        "spec.rules[0].http.paths[3].backend.service: Service 'gone' not found",
+        "spec.tls[0].secretName: Secret 'lost' with the TLS certificate not found",
     ];
     assert_eq!(actual.len(), wanted.len(), "{actual:#?}");
     for (actual, wanted) in actual.iter().zip(wanted) {
-        assert!(actual.contains(wanted), "{actual} does not say {wanted}");
+        assert!(
+            actual.contains(wanted),
+            "{actual} does not contain {wanted}"
+        );
     }
     // What another controller serves is its own business.
     let class =
@@ -192,7 +195,10 @@ async fn admission_records_when_a_host_was_claimed() {
         json!([{"host": "new.test"}])
     );
     let repeated = version(&cluster.call("PUT", &a, edited).await.ok());
-    assert_eq!(repeated, added, "a write without a change stays one");
+    assert_eq!(
+        repeated, added,
+        "a no-op update must not change the resourceVersion"
+    );
 
     let status = json!({"status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.7"}]}}});
     cluster

@@ -81,7 +81,7 @@ async fn paginated_list_with_selector_is_complete() {
         let page = cluster.get(&path).await.ok();
         assert!(page["metadata"].get("remainingItemCount").is_none());
         for name in names(&page) {
-            assert!(seen.insert(name), "an object came twice");
+            assert!(seen.insert(name), "an object was listed twice");
         }
         match token(&page) {
             Some(token) => {

@@ -150,8 +150,9 @@ async fn deprecated_fields_are_converted_with_a_warning() {
     assert_eq!(
         warnings(&created),
         [
-            "299 - \"spec.trafficPolicy.tcp: an old spelling; write spec.trafficPolicy.connectionPool.tcp instead\"",
-            "299 - \"spec.trafficPolicy.outlierDetection.consecutiveErrors: an old spelling; write spec.trafficPolicy.outlierDetection.consecutive5xxErrors instead\"",
+            "299 - \"spec.trafficPolicy.tcp: deprecated; use spec.trafficPolicy.connectionPool.tcp instead\"",
+            "299 - \"spec.trafficPolicy.outlierDetection.consecutiveErrors: deprecated; use \
+             spec.trafficPolicy.outlierDetection.consecutive5xxErrors instead\"",
         ]
     );
     let item = format!("{}/b", path("v1alpha3", "destinationrules"));

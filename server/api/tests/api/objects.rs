@@ -229,7 +229,7 @@ async fn apply_creates_updates_and_detects_conflicts() {
     assert_eq!(
         cluster.replica.revision(),
         before,
-        "applying the same again wrote"
+        "a repeated apply must not write"
     );
     cluster
         .apply(&path, "two", false, config_map("a", "2"))

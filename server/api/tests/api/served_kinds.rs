@@ -38,7 +38,7 @@ fn duplicate_kind_name_is_rejected() {
         definition("crons", "CronTab"),
     ]);
     let Err(KindsError::Taken { name, other, .. }) = twice else {
-        panic!("two definitions of one kind");
+        panic!("two CRDs with the same kind must conflict");
     };
     assert_eq!(
         (name.as_str(), other.as_str()),
@@ -98,7 +98,7 @@ async fn served_kinds_are_replaced_atomically_under_load() {
                 for (index, found) in [resources, schemas].into_iter().enumerate() {
                     assert!(
                         found == before[index] || found == after[index],
-                        "half a table: {found}"
+                        "the document mixes two sets of kinds: {found}"
                     );
                     seen[index] += 1;
                 }
@@ -135,6 +135,9 @@ async fn served_kinds_are_replaced_atomically_under_load() {
     }
     done.store(true, Ordering::Release);
     let (replaced, seen) = (replacing.await.unwrap(), polling.await.unwrap());
-    assert!(replaced > OBJECTS, "only {replaced} tables");
+    assert!(
+        replaced > OBJECTS,
+        "the kinds were replaced only {replaced} times"
+    );
     assert!(seen.iter().all(|count| *count > 0));
 }

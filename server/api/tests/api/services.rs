@@ -298,7 +298,7 @@ async fn pool_address_is_exclusive_to_one_service() {
     let mut codes = [one.code, other.code];
     codes.sort_unstable();
     assert_eq!(codes, [200, 409]);
-    let message = format!("192.0.2.7 is the address of service default/{winner}");
+    let message = format!("192.0.2.7 is already allocated to service default/{winner}");
     let again = assign(&cluster, loser, "192.0.2.7").await;
     again.assert_error(409, "Conflict", &message);
     // It is free when its Service has another one, and when that is gone.
@@ -336,7 +336,7 @@ async fn unmatched_selector_or_port_produces_warning() {
     let actual = warnings(&wrong.await);
     assert_eq!(actual.len(), 1);
     let message =
-        "no pod has the labels app=wbe; no Service leads to Deployment web, which has app=web";
+        "no pod has the labels app=wbe; no Service selects Deployment web, which has app=web";
     assert!(actual[0].contains(message), "{actual:?}");
     let path = format!("{SERVICES}/web");
     let change = async |spec: Value| {
@@ -347,7 +347,10 @@ async fn unmatched_selector_or_port_produces_warning() {
         actual
     };
     let actual = change(to("web", "web")).await;
-    assert!(actual.contains("its pods have no TCP port"), "{actual}");
+    assert!(
+        actual.contains("the selected pods have no TCP port"),
+        "{actual}"
+    );
     assert_eq!(change(to("web", "http")).await, "");
     assert!(change(to("gone", "http")).await.contains("app=gone"));
     // Nothing new: the condition goes on telling.
@@ -405,7 +408,7 @@ async fn service_cidrs_are_validated_against_server_config() {
     let range = |cidrs: &[&str]| json!({"metadata": {"name": "more"}, "spec": {"cidrs": cidrs}});
     for (wrong, message) in [
         (range(&[]), "at least one"),
-        (range(&["10.44.0.0"]), "no prefix length"),
+        (range(&["10.44.0.0"]), "missing prefix length"),
         (range(&["10.44.0.7/24"]), "10.44.0.0/24"),
         (range(&["10.44.0.0/24", "10.45.0.0/24"]), "each IP family"),
         (range(&["fd44::/112"]), "no IPv6"),

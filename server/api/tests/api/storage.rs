@@ -133,7 +133,7 @@ async fn node_reads_its_volumes_and_removes_only_its_finalizer() {
         .assert_error(403, "Forbidden", "");
     patch("own", json!({"spec": {"claimRef": null}}))
         .await
-        .assert_error(403, "Forbidden", "may only take its finalizer out");
+        .assert_error(403, "Forbidden", "may only remove its own finalizer");
     let kept = patch("own", without()).await.ok();
     assert_eq!(
         kept["metadata"]["finalizers"],
@@ -208,6 +208,6 @@ async fn node_can_access_only_what_its_csi_volumes_need() {
     patch_status(json!({"phase": "Lost"})).await.assert_error(
         403,
         "Forbidden",
-        "may only say how large",
+        "may only update the capacity and resize status",
     );
 }

@@ -584,7 +584,7 @@ async fn connections_beyond_the_limit_are_queued() {
     let early = tokio::time::timeout(std::time::Duration::from_millis(200), &mut waiting).await;
     assert!(
         early.is_err(),
-        "the second connection was served beside the first"
+        "the second connection was served while the first was still open"
     );
     drop(held);
     tokio::time::timeout(TEST_TIMEOUT, waiting)

@@ -198,8 +198,8 @@ async fn yaml_accepts_utf8_and_utf16_with_bom() {
     response.assert_error(
         400,
         "BadRequest",
-        "the object provided is unrecognized: couldn't get version/kind; not UTF-16: the text is cut off, or in \
-         another encoding",
+        "the object provided is unrecognized: couldn't get version/kind; not UTF-16: the input is truncated or \
+         uses another encoding",
     );
 }
 

@@ -33,14 +33,18 @@ fn expiry(request: &CsrSummary) -> Option<(Timestamp, &'static str)> {
             .map(|at| at.unwrap_or(created))
     };
     let expires = [
-        condition_time("Denied").map(|at| (after(at, COMPLETED_TTL), "it was denied an hour ago")),
-        condition_time("Failed").map(|at| (after(at, COMPLETED_TTL), "it failed an hour ago")),
+        condition_time("Denied")
+            .map(|at| (after(at, COMPLETED_TTL), "the CSR was denied an hour ago")),
+        condition_time("Failed").map(|at| (after(at, COMPLETED_TTL), "the CSR failed an hour ago")),
         condition_time("Approved").map(|at| match request.is_issued {
             true => (
                 after(at, COMPLETED_TTL),
-                "its certificate was issued an hour ago",
+                "the CSR's certificate was issued an hour ago",
             ),
-            false => (after(at, PENDING_TTL), "nobody has signed it for a day"),
+            false => (
+                after(at, PENDING_TTL),
+                "the CSR was approved a day ago but never signed",
+            ),
         }),
     ];
     let first = expires.into_iter().flatten().min();
@@ -49,7 +53,7 @@ fn expiry(request: &CsrSummary) -> Option<(Timestamp, &'static str)> {
         is_pending.then(|| {
             (
                 after(created, PENDING_TTL),
-                "nobody has decided on it for a day",
+                "the CSR has been pending for a day",
             )
         })
     })

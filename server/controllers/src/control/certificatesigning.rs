@@ -42,7 +42,7 @@ impl Controller for CsrSigningController {
         }
         plan.push(Intent::new(
             NAME,
-            "it was approved",
+            "the CSR was approved",
             Action::SignCsr {
                 request: request.object.clone(),
             },

@@ -75,7 +75,7 @@ impl Controller for BootstrapSignerController {
         }
         plan.push(Intent::new(
             NAME,
-            "its signatures are not those of the tokens",
+            "the cluster-info signatures do not match the bootstrap tokens",
             Action::Patch {
                 kind: kinds::CONFIG_MAP.clone(),
                 namespace: key.namespace.clone(),

@@ -56,7 +56,7 @@ impl Controller for ClusterRoleAggregationController {
         updated.rules = Some(rules);
         plan.push(Intent::new(
             NAME,
-            "the rules of the roles that its selectors choose have changed",
+            "the rules of the selected ClusterRoles changed",
             Action::Update {
                 kind: kinds::CLUSTER_ROLE.clone(),
                 object: object_value(&updated),

@@ -155,7 +155,7 @@ fn status(cron: &CronJob, jobs: &[Arc<Job>]) -> Option<Intent> {
     updated.status = Some(new);
     let mut intent = Intent::new(
         NAME,
-        "its Jobs changed",
+        "the CronJob's Jobs changed",
         Action::UpdateStatus {
             kind: kinds::CRON_JOB.clone(),
             object: object_value(&updated),
@@ -206,7 +206,7 @@ fn cleanup_finished_jobs(
         let surplus = finished.len().saturating_sub(limit);
         for job in finished.into_iter().take(surplus) {
             if job.metadata.deletion_timestamp.is_none() {
-                plan.push(delete(cron, job, "newer ones are enough to keep").in_wave(wave));
+                plan.push(delete(cron, job, "the Job exceeds the history limit").in_wave(wave));
             }
         }
     }
@@ -325,7 +325,14 @@ fn start_due_job(
         }
         Some("Replace") => {
             for job in running {
-                plan.push(delete(cron, job, "its successor is due").in_wave(wave));
+                plan.push(
+                    delete(
+                        cron,
+                        job,
+                        "the next Job is due and the concurrency policy is Replace",
+                    )
+                    .in_wave(wave),
+                );
             }
         }
         _ => {}
@@ -339,7 +346,7 @@ fn start_due_job(
     plan.push(
         Intent::new(
             NAME,
-            "its time has come",
+            "the scheduled time was reached",
             Action::Create {
                 kind: kinds::JOB.clone(),
                 namespace: cron.metadata.namespace.clone().unwrap_or_default(),

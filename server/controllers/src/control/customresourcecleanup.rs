@@ -111,7 +111,7 @@ impl Controller for CrdFinalizerController {
             let mut object = json!({"status": {"conditions": definition.status["conditions"]}});
             let now = view.now();
             set_definition_condition(&mut object, "Terminating", status, reason, message, now);
-            let intent_reason = "its objects are deleted";
+            let intent_reason = "the CRD's custom resources are being deleted";
             plan.push(set_status(
                 NAME,
                 intent_reason,
@@ -147,7 +147,11 @@ fn delete(view: &View, kind: &Kind, objects: &[ObjectKey], plan: &mut Plan) {
             grace_seconds: None,
             propagation: Propagation::Background,
         };
-        plan.push(Intent::new(NAME, "its definition is deleted", action));
+        plan.push(Intent::new(
+            NAME,
+            "the object's CRD is being deleted",
+            action,
+        ));
     }
 }
 
@@ -164,7 +168,11 @@ fn finalize(definition: &CrdSummary, own: Option<&Kind>, others: &[&String]) -> 
         name: metadata.name.clone().unwrap_or_default(),
         patch: json!({ "metadata": identity }),
     };
-    Intent::new(NAME, "none of its objects is left", action)
+    Intent::new(
+        NAME,
+        "all custom resources of the CRD have been deleted",
+        action,
+    )
 }
 
 #[cfg(test)]

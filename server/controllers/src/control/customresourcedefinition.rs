@@ -52,7 +52,12 @@ impl Controller for CrdNamingController {
             }
             if let Some(status) = status(definition, &taken, view.now()) {
                 taken.add(&status["acceptedNames"]);
-                plan.push(set_status(NAME, "its names are judged", definition, status));
+                plan.push(set_status(
+                    NAME,
+                    "the CRD's names were checked for conflicts",
+                    definition,
+                    status,
+                ));
             }
         }
         plan

@@ -123,7 +123,7 @@ impl Controller for DaemonSetController {
             labels.insert(HASH_LABEL.to_owned(), hash.clone());
             placement::pin_to_node(&mut pod, node);
             names.assign(&mut pod, parent.name());
-            let reason = format!("node {node} has none of its pods");
+            let reason = format!("node {node} has no daemon pod");
             let wave = wave + slow_start_wave(number);
             plan.push(parent.create(reason, &pod).in_wave(wave));
         }
@@ -222,7 +222,7 @@ fn update_status(set: &DaemonSet, status: DaemonSetStatus) -> Intent {
     updated.status = Some(status);
     Intent::new(
         NAME,
-        "the pods' states changed",
+        "the status of the DaemonSet's pods changed",
         Action::UpdateStatus {
             kind: kinds::DAEMON_SET.clone(),
             object: object_value(&updated),

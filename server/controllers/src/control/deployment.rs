@@ -183,7 +183,7 @@ impl Reconciliation<'_> {
             self.plan.push(
                 Intent::new(
                     NAME,
-                    "the ReplicaSets' states changed",
+                    "the status of the Deployment's ReplicaSets changed",
                     Action::UpdateStatus {
                         kind: kinds::DEPLOYMENT.clone(),
                         object: object_value(&updated),
@@ -385,9 +385,9 @@ impl Reconciliation<'_> {
             let name = member.set.metadata.name.clone().unwrap_or_default();
             let direction = if after > before { "up" } else { "down" };
             let reason = if before == after {
-                "its annotations follow the Deployment's".to_owned()
+                "the ReplicaSet's annotations must match the Deployment's".to_owned()
             } else {
-                format!("the rollout's next step takes it from {before} to {after}")
+                format!("the rollout scales the ReplicaSet from {before} to {after}")
             };
             let mut intent = Intent::new(
                 NAME,
@@ -423,7 +423,7 @@ impl Reconciliation<'_> {
         };
         self.plan.push(Intent::new(
             NAME,
-            format!("its newest template is revision {revision}"),
+            format!("the Deployment's current template is revision {revision}"),
             Action::Patch {
                 kind: kinds::DEPLOYMENT.clone(),
                 namespace: owner.namespace.clone().unwrap_or_default(),
@@ -464,7 +464,7 @@ impl Reconciliation<'_> {
             }
             self.plan.push(Intent::new(
                 NAME,
-                format!("it is older than the last {limit} revisions"),
+                format!("the ReplicaSet exceeds the revision history limit of {limit}"),
                 Action::Delete {
                     kind: kinds::REPLICA_SET.clone(),
                     namespace: metadata.namespace.clone().unwrap_or_default(),

@@ -114,7 +114,7 @@ impl Controller for DisruptionController {
         updated.status = Some(status);
         let intent = Intent::new(
             NAME,
-            "the pods' states changed",
+            "the status of the PDB's pods changed",
             Action::UpdateStatus {
                 kind: kinds::POD_DISRUPTION_BUDGET.clone(),
                 object: object_value(&updated),
@@ -298,7 +298,7 @@ fn disrupted(
         } else {
             let text = format!("Pod was expected by PDB {key} to be deleted but it wasn't");
             let event = EventRecord::warning(kinds::POD, &pod.metadata, "NotDeleted", text);
-            let reason = "an evicted pod is still there";
+            let reason = "an evicted pod was not deleted in time";
             plan.push(Intent::new(NAME, reason, Action::Record).with_event(event));
         }
     }

@@ -78,7 +78,7 @@ impl Controller for EndpointSliceMirroringController {
                 None if is_namespace_terminating(view, &key.namespace) => {}
                 None => plan.push(Intent::new(
                     NAME,
-                    format!("Endpoints {} were written by hand", key.name),
+                    format!("user-managed Endpoints {} are not mirrored yet", key.name),
                     Action::Create {
                         kind: kinds::ENDPOINT_SLICE.clone(),
                         namespace: key.namespace.clone(),
@@ -100,7 +100,7 @@ impl Controller for EndpointSliceMirroringController {
                     updated.metadata.labels = desired.metadata.labels;
                     plan.push(Intent::new(
                         NAME,
-                        "the Endpoints it mirrors changed",
+                        "the mirrored Endpoints changed",
                         Action::Update {
                             kind: kinds::ENDPOINT_SLICE.clone(),
                             object: object_value(&updated),
@@ -115,7 +115,7 @@ impl Controller for EndpointSliceMirroringController {
             }
             plan.push(Intent::new(
                 NAME,
-                "there is nothing left for it to mirror",
+                "the EndpointSlice has no Endpoints left to mirror",
                 Action::Delete {
                     kind: kinds::ENDPOINT_SLICE.clone(),
                     namespace: key.namespace.clone(),

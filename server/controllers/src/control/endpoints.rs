@@ -61,7 +61,7 @@ impl Controller for EndpointsController {
             if let Some(existing) = ours {
                 plan.push(Intent::new(
                     NAME,
-                    "its Service is gone",
+                    "the Service was deleted",
                     Action::Delete {
                         kind: kinds::ENDPOINTS.clone(),
                         namespace: key.namespace.clone(),
@@ -120,7 +120,7 @@ impl Controller for EndpointsController {
             updated.metadata.annotations = annotations;
             plan.push(Intent::new(
                 NAME,
-                "the pods behind its Service changed",
+                "the Service's backend pods changed",
                 Action::Update {
                     kind: kinds::ENDPOINTS.clone(),
                     object: object_value(&updated),

@@ -85,13 +85,13 @@ impl Controller for EndpointSliceController {
             .filter(|service| service.metadata.deletion_timestamp.is_none());
         let Some(service) = service else {
             for slice in ours {
-                plan.push(delete(slice, "its Service is gone"));
+                plan.push(delete(slice, "the Service was deleted"));
             }
             return plan;
         };
         if backend::selector(service).is_none() {
             for slice in ours {
-                plan.push(delete(slice, "its Service has no selector any more"));
+                plan.push(delete(slice, "the Service no longer has a selector"));
             }
             return plan;
         }
@@ -100,7 +100,7 @@ impl Controller for EndpointSliceController {
             .iter()
             .filter(|it| !families.contains(&it.address_type.as_str()))
         {
-            plan.push(delete(slice, "its Service has no addresses of this family"));
+            plan.push(delete(slice, "the Service does not use this IP family"));
         }
         let backends = backend::backends(view, service);
         for family in families {
@@ -258,7 +258,7 @@ fn reconcile_family(
         if !desired.contains_key(ports) {
             for slice in found {
                 // After the new slices are there, so that no moment is without endpoints.
-                let reason = "no pod behind its Service has these ports";
+                let reason = "no backend pod of the Service has these ports";
                 plan.push(delete(slice, reason).in_wave(1));
             }
         }
@@ -317,7 +317,7 @@ fn reconcile_family(
                 continue;
             };
             if content.is_empty() && (filled || kept_placeholder) {
-                plan.push(delete(slice, "none of its endpoints is left").in_wave(1));
+                plan.push(delete(slice, "the EndpointSlice has no endpoints left").in_wave(1));
                 continue;
             }
             kept_placeholder |= content.is_empty();
@@ -380,7 +380,7 @@ fn update(
     updated.metadata.labels = Some(labels.clone());
     plan.push(Intent::new(
         NAME,
-        "the pods behind its Service changed",
+        "the Service's backend pods changed",
         Action::Update {
             kind: kinds::ENDPOINT_SLICE.clone(),
             object: object_value(&updated),

@@ -86,7 +86,7 @@ impl Controller for EphemeralVolumeController {
             });
             plan.push(Intent::new(
                 NAME,
-                format!("pod {key} has a volume {:?} of its own", volume.name),
+                format!("pod {key} has ephemeral volume {:?}", volume.name),
                 Action::Create {
                     kind: kinds::PERSISTENT_VOLUME_CLAIM.clone(),
                     namespace: key.namespace.clone(),

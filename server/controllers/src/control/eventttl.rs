@@ -61,7 +61,7 @@ impl Controller for EventTtlController {
             };
             plan.push(Intent::new(
                 NAME,
-                "it was last seen an hour ago",
+                "the Event last occurred an hour ago",
                 Action::Delete {
                     kind: kinds::EVENT.clone(),
                     namespace: key.namespace.clone(),

@@ -83,7 +83,7 @@ fn ensure_default<T: Typed + Written>(
             namespace: String::new(),
             object: wanted?,
         };
-        return Some(Intent::new(NAME, "every cluster has it", action));
+        return Some(Intent::new(NAME, "the default object is missing", action));
     };
     if meta::deletion_timestamp(&stored).is_some() {
         return None;
@@ -99,7 +99,7 @@ fn ensure_default<T: Typed + Written>(
             grace_seconds: None,
             propagation: Propagation::Background,
         };
-        let reason = "it is the cluster's own, and this release has it no more";
+        let reason = "the auto-updated object is not a default in this release";
         return (annotation == Some("true")).then(|| Intent::new(NAME, reason, action));
     };
     // How much the exempt level lends is nobody's but the administrator's.
@@ -119,8 +119,8 @@ fn ensure_default<T: Typed + Written>(
         updated["spec"] = wanted["spec"].clone();
     }
     let reason = match auto_update {
-        true => "it is the cluster's own, and this release has it otherwise",
-        false => "it is the user's own, which its annotation did not say",
+        true => "the auto-updated object differs from this release's default",
+        false => "the object is user-managed but lacks the auto-update annotation",
     };
     let action = Action::Update {
         kind: kind.clone(),

@@ -165,7 +165,7 @@ fn collect(view: &View, object: &Object, plan: &mut Plan) {
         return;
     }
     if !solid.is_empty() {
-        let reason = "owners are gone, others remain".to_owned();
+        let reason = "some of the object's owners were deleted, but others remain".to_owned();
         let intent = ownership::set_owners(NAME, reason, object.kind(), metadata, &solid);
         plan.push(intent.provided_absent(absent));
         return;
@@ -177,19 +177,28 @@ fn collect(view: &View, object: &Object, plan: &mut Plan) {
         )
     });
     let (propagation, reason) = if waiting && blocks {
-        let reason = "its owner is deleted in the foreground and waits for it";
+        let reason = "the object's owner is in foreground deletion";
         (Propagation::Foreground, reason)
     } else if waiting {
         (
             Propagation::Background,
-            "its owner is deleted in the foreground and waits for it",
+            "the object's owner is in foreground deletion",
         )
     } else if has_finalizer(metadata, ORPHAN) {
-        (Propagation::Orphan, "its owners are gone")
+        (
+            Propagation::Orphan,
+            "all of the object's owners were deleted",
+        )
     } else if has_finalizer(metadata, FOREGROUND) {
-        (Propagation::Foreground, "its owners are gone")
+        (
+            Propagation::Foreground,
+            "all of the object's owners were deleted",
+        )
     } else {
-        (Propagation::Background, "its owners are gone")
+        (
+            Propagation::Background,
+            "all of the object's owners were deleted",
+        )
     };
     plan.push(
         Intent::new(
@@ -232,7 +241,7 @@ fn finish_foreground(view: &View, owner: &Object, plan: &mut Plan) {
         plan.push(without_finalizer(
             owner,
             FOREGROUND,
-            "no dependent blocks it any more",
+            "no dependent blocks the owner's deletion",
         ));
     }
 }
@@ -267,7 +276,7 @@ fn orphan_dependents(view: &View, owner: &Object, plan: &mut Plan) {
         let metadata = dependent.metadata();
         let mut owners = metadata.owner_references.clone().unwrap_or_default();
         owners.retain(|reference| reference.uid != uid);
-        let reason = "its owner is deleted without its dependents".to_owned();
+        let reason = "the object's owner is being deleted with the Orphan policy".to_owned();
         let kind = dependent.kind();
         plan.push(ownership::set_owners(NAME, reason, kind, metadata, &owners));
     }
@@ -275,7 +284,7 @@ fn orphan_dependents(view: &View, owner: &Object, plan: &mut Plan) {
         plan.push(without_finalizer(
             owner,
             ORPHAN,
-            "every dependent is let go",
+            "all dependents have been orphaned",
         ));
     }
 }

@@ -102,7 +102,7 @@ pub(super) fn history(
             newest.revision = number;
             plan.push(Intent::new(
                 parent.controller,
-                "an earlier template is the newest again",
+                "the template was rolled back to an earlier revision",
                 Action::Update {
                     kind: kinds::CONTROLLER_REVISION.clone(),
                     object: object_value(&newest),
@@ -136,7 +136,7 @@ pub(super) fn history(
     if !parent.is_terminating() {
         plan.push(Intent::new(
             parent.controller,
-            "its template is new",
+            "the template has no ControllerRevision yet",
             Action::Create {
                 kind: kinds::CONTROLLER_REVISION.clone(),
                 namespace: key.namespace,
@@ -174,7 +174,7 @@ impl History {
             let key = ObjectKey::of(&stored.metadata);
             plan.push(Intent::new(
                 parent.controller,
-                "newer revisions are enough to keep",
+                "the revision exceeds the history limit",
                 Action::Delete {
                     kind: kinds::CONTROLLER_REVISION.clone(),
                     namespace: key.namespace,

@@ -245,7 +245,7 @@ fn compute_replicas(
         return Ok((replicas, metric));
     }
     let Some(first) = failures.first() else {
-        return Err("there is no metric".to_owned());
+        return Err("no metrics are specified".to_owned());
     };
     let cause = &first.message;
     let message = format!("the HPA was unable to compute the replica count: {cause}");
@@ -280,7 +280,7 @@ impl Target {
         let kind = kinds.find(|kind| kind.is_named_by(version, &reference.kind));
         let kind = kind.ok_or_else(|| {
             let kind = &reference.kind;
-            format!("no scale of a kind {kind:?} in {version:?} is known")
+            format!("scaling kind {kind:?} in version {version:?} is not supported")
         })?;
         let name = &reference.name;
         let found = view.get(kind, &ObjectKey::new(namespace, name));
@@ -410,7 +410,7 @@ impl<'a> StatusBuilder<'a> {
         updated.status = Some(self.status.clone());
         Intent::new(
             NAME,
-            "the target or what it uses changed",
+            "the scale target or its metrics changed",
             Action::UpdateStatus {
                 kind: kinds::HORIZONTAL_POD_AUTOSCALER.clone(),
                 object: object_value(&updated),

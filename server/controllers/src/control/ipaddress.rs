@@ -79,7 +79,11 @@ impl Controller for IpAddressController {
                     grace_seconds: None,
                     propagation: Propagation::Background,
                 };
-                plan.push(Intent::new(NAME, "its Service has it no more", delete));
+                plan.push(Intent::new(
+                    NAME,
+                    "the Service no longer has this cluster IP",
+                    delete,
+                ));
             }
             return plan;
         }
@@ -100,7 +104,11 @@ impl Controller for IpAddressController {
                     }},
                 }),
             };
-            plan.push(Intent::new(NAME, format!("service {owner} has it"), create));
+            plan.push(Intent::new(
+                NAME,
+                format!("Service {owner} has this cluster IP"),
+                create,
+            ));
         }
         plan
     }

@@ -98,7 +98,7 @@ impl Controller for JobController {
             || is_namespace_terminating(view, &key.namespace)
         {
             let tracked = pods.into_iter().filter(|pod| is_tracked(&pod.metadata));
-            let intent_reason = || "its Job has ended".to_owned();
+            let intent_reason = || "the Job is finished or being deleted".to_owned();
             plan.intents.extend(
                 tracked
                     .map(|pod| without_finalizer(NAME, intent_reason(), pod, TRACKING_FINALIZER)),
@@ -113,14 +113,14 @@ impl Controller for JobController {
         // What is counted stands in the status before a finalizer goes.
         let wave = u32::from(wrote);
         for pod in &tally.counted {
-            let intent_reason = "it is counted".to_owned();
+            let intent_reason = "the pod is recorded in the Job's status".to_owned();
             plan.push(
                 without_finalizer(NAME, intent_reason, pod, TRACKING_FINALIZER).in_wave(wave),
             );
         }
         if outcome.is_some() {
             for pod in &tally.active {
-                let intent_reason = "its Job is about to end".to_owned();
+                let intent_reason = "the Job has met its success or failure criteria".to_owned();
                 plan.push(parent.delete(intent_reason, pod).in_wave(wave));
             }
         } else {
@@ -197,7 +197,7 @@ fn release_orphaned_pods(view: &View, key: &ObjectKey, plan: &mut Plan) {
             None if !matching_jobs(view, metadata).is_empty() => continue,
             None => Vec::new(),
         };
-        let intent_reason = "no Job will count it".to_owned();
+        let intent_reason = "the pod has no Job to count it".to_owned();
         plan.push(
             without_finalizer(NAME, intent_reason, pod, TRACKING_FINALIZER).provided_absent(absent),
         );
@@ -275,7 +275,7 @@ fn status(
     }
     let mut intent = Intent::new(
         NAME,
-        "the pods' states changed",
+        "the status of the Job's pods changed",
         Action::UpdateStatus {
             kind: kinds::JOB.clone(),
             object: object_value(&updated),

@@ -53,7 +53,7 @@ impl Controller for TtlAfterFinishedController {
         }
         plan.push(Intent::new(
             NAME,
-            format!("it ended more than {seconds} s ago"),
+            format!("the Job finished more than {seconds} s ago"),
             Action::Delete {
                 kind: kinds::JOB.clone(),
                 namespace: key.namespace.clone(),

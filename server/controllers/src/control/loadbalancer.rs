@@ -148,7 +148,7 @@ fn expose(view: &View, key: &ObjectKey, service: &Service) -> Exposure {
     };
     match pool::allocate(view, key, service) {
         Allocation::Address { address, pool } => {
-            let message = format!("{address} of address pool {pool}");
+            let message = format!("{address} from address pool {pool}");
             if !metallb::allocated_ips_typed(service).contains(&IpAddr::V4(address)) {
                 let event_message = format!("Assigned {message}");
                 let event =

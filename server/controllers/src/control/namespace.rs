@@ -70,7 +70,7 @@ impl Controller for NamespaceController {
             });
             plan.push(Intent::new(
                 NAME,
-                "it is being deleted",
+                "the namespace is being deleted",
                 Action::UpdateStatus {
                     kind: kinds::NAMESPACE.clone(),
                     object: object_value(&updated),
@@ -96,7 +96,7 @@ impl Controller for NamespaceController {
         }
         plan.push(Intent::new(
             NAME,
-            "nothing is left in it",
+            "the namespace is empty",
             Action::FinalizeNamespace {
                 name: key.name.clone(),
                 object: object_value(&updated),
@@ -128,7 +128,7 @@ fn update_deletion_conditions(
             });
             plan.push(Intent::new(
                 NAME,
-                "what is in it does not go",
+                "the namespace still has content",
                 Action::UpdateStatus {
                     kind: kinds::NAMESPACE.clone(),
                     object: object_value(&updated),

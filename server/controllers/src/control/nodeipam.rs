@@ -131,7 +131,7 @@ impl Controller for NodeIpamController {
             }
             if own.len() < 1 + usize::from(second.is_some()) {
                 plan.push(
-                    Intent::new(NAME, "every range is in use", Action::Record).with_event(
+                    Intent::new(NAME, "the cluster CIDR is exhausted", Action::Record).with_event(
                         EventRecord::warning(
                             kinds::NODE,
                             metadata,
@@ -154,7 +154,7 @@ impl Controller for NodeIpamController {
             }
             plan.push(Intent::new(
                 NAME,
-                format!("node {name} has no range of pod addresses"),
+                format!("node {name} needs a pod CIDR"),
                 Action::Patch {
                     kind: kinds::NODE.clone(),
                     namespace: String::new(),

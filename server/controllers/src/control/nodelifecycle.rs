@@ -180,7 +180,7 @@ fn mark_unknown(view: &View, node: &Arc<Node>, plan: &mut Plan) -> bool {
     let mut intent = Intent::new(
         NAME,
         format!(
-            "node {name} gave no sign of life for {} s",
+            "node {name} sent no heartbeat for {} s",
             NODE_MONITOR_GRACE_PERIOD.as_secs()
         ),
         Action::UpdateStatus {
@@ -218,7 +218,7 @@ fn mark_pods_not_ready(view: &View, node: &str, plan: &mut Plan) {
         plan.push(
             Intent::new(
                 NAME,
-                format!("node {node} is lost"),
+                format!("node {node} is unreachable"),
                 Action::UpdateStatus {
                     kind: kinds::POD.clone(),
                     object: object_value(&updated),
@@ -334,9 +334,12 @@ fn patch_taints(
         .map(|(key, effect)| format!("{key}:{effect}"))
         .collect();
     let reason = if keys.is_empty() {
-        "nothing is wrong with it any more".to_owned()
+        "the node is healthy again".to_owned()
     } else {
-        format!("its state calls for {}", keys.join(", "))
+        format!(
+            "the node's conditions require the taints {}",
+            keys.join(", ")
+        )
     };
     let taints = if taints.is_empty() {
         json!(null)

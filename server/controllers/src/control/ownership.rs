@@ -163,7 +163,7 @@ pub(crate) fn adopt(
     set_owners(
         controller,
         format!(
-            "{} {name} selects it and nothing controls it",
+            "{} {name} selects the object, which has no controller",
             owner_kind.kind()
         ),
         kind,
@@ -185,7 +185,7 @@ pub(crate) fn release(
     let name = owner.name.as_deref().unwrap_or_default();
     set_owners(
         controller,
-        format!("{} {name} no longer selects it", owner_kind.kind()),
+        format!("{} {name} no longer selects the object", owner_kind.kind()),
         kind,
         object,
         &owners,
@@ -207,11 +207,11 @@ pub(crate) fn protect(
     let cause = match (has, terminating, used) {
         (false, false, _) => {
             finalizers.push(finalizer.to_owned());
-            "it is to stay as long as it is used"
+            "the object needs its protection finalizer"
         }
         (true, true, false) => {
             finalizers.retain(|own| own != finalizer);
-            "nobody uses it any more"
+            "the terminating object is no longer in use"
         }
         _ => return,
     };

@@ -78,7 +78,7 @@ impl Controller for PodGcController {
                 remove(
                     view,
                     pod,
-                    "it was deleted before it had a node",
+                    "the pod was deleted before it was scheduled",
                     None,
                     &mut plan,
                 );
@@ -96,7 +96,7 @@ impl Controller for PodGcController {
                 .take(surplus.min(MAX_DELETIONS));
             for (_, key) in oldest {
                 if let Some(pod) = view.pod(key).filter(|pod| !is_terminating(pod)) {
-                    let reason = format!("more than {MAX_FINISHED_PODS} pods are finished");
+                    let reason = format!("there are more than {MAX_FINISHED_PODS} terminated pods");
                     remove(view, pod, &reason, None, &mut plan);
                 }
             }
@@ -116,13 +116,25 @@ impl Controller for PodGcController {
                             name: key.name.clone(),
                             uid: String::new(),
                         };
-                        remove(view, pod, "its node is gone", Some(gone), &mut plan);
+                        remove(
+                            view,
+                            pod,
+                            "the pod's node no longer exists",
+                            Some(gone),
+                            &mut plan,
+                        );
                     }
                 }
                 Some(node) if is_out_of_service(node) => {
                     let terminating = view.pods_on(&key.name).filter(|pod| is_terminating(pod));
                     for pod in terminating.take(MAX_DELETIONS) {
-                        remove(view, pod, "its node is out of service", None, &mut plan);
+                        remove(
+                            view,
+                            pod,
+                            "the pod's node is out of service",
+                            None,
+                            &mut plan,
+                        );
                     }
                 }
                 Some(_) => {}

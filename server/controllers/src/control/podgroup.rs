@@ -64,7 +64,11 @@ impl Controller for PodGroupController {
                     kind: kind.clone(),
                     object,
                 };
-                plan.push(Intent::new(NAME, "its pods' states changed", action));
+                plan.push(Intent::new(
+                    NAME,
+                    "the status of the PodGroup's pods changed",
+                    action,
+                ));
             }
         }
         plan
@@ -82,7 +86,7 @@ fn scheduling_status(view: &View, key: &ObjectKey, group: &PodGroup, old: &Value
     let placed = placed_in_group(view, kinds::POD_GROUP, key);
     let (status, reason, message) = if placed >= group.min_members {
         let message = format!(
-            "{placed} pods have nodes, and {} have to",
+            "{placed} pods are scheduled, and {} are required",
             group.min_members
         );
         ("True", "Scheduled", message)

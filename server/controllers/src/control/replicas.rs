@@ -146,7 +146,7 @@ fn create_pods(
     let parent = &workload.parent;
     let mut names = NameGenerator::new(view, parent, seed);
     let reason = format!(
-        "{} {} lacks {count} of its pods",
+        "{} {} needs {count} more pods",
         parent.kind.kind(),
         parent.name()
     );
@@ -171,7 +171,7 @@ fn delete_pods(
 ) {
     let parent = &workload.parent;
     let reason = format!(
-        "{} {} has {count} pods too many",
+        "{} {} has {count} excess pods",
         parent.kind.kind(),
         parent.name()
     );

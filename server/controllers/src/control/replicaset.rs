@@ -85,7 +85,7 @@ fn status(view: &View, set: &Arc<ReplicaSet>, counts: Counts<'_>) -> Option<Inte
     updated.status = Some(status);
     Some(Intent::new(
         NAME,
-        "the pods' states changed",
+        "the status of the ReplicaSet's pods changed",
         Action::UpdateStatus {
             kind: kinds::REPLICA_SET.clone(),
             object: object_value(&updated),

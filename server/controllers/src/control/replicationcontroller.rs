@@ -103,7 +103,7 @@ fn status(
     updated.status = Some(status);
     Some(Intent::new(
         NAME,
-        "the pods' states changed",
+        "the status of the ReplicationController's pods changed",
         Action::UpdateStatus {
             kind: kinds::REPLICATION_CONTROLLER.clone(),
             object: object_value(&updated),

@@ -96,7 +96,11 @@ impl Controller for ResourceClaimController {
                 kind: kinds::POD.clone(),
                 object: object_value(&updated),
             };
-            plan.push(Intent::new(NAME, "its claims were made", action));
+            plan.push(Intent::new(
+                NAME,
+                "the pod's ResourceClaims were created",
+                action,
+            ));
         }
         plan
     }
@@ -111,7 +115,7 @@ fn reserve(claim: &ResourceClaim, pod: &Pod) -> Option<Intent> {
         dra::reserve(&mut updated, pod);
         Intent::new(
             NAME,
-            "a pod that uses it has a node already",
+            "a pod that uses the ResourceClaim is already bound to a node",
             dra::write_status(&updated),
         )
     })
@@ -165,7 +169,7 @@ fn ensure_claim(
         spec: found.spec.spec.clone(),
         status: None,
     };
-    let reason = format!("its pod names the template {template}");
+    let reason = format!("the pod references ResourceClaimTemplate {template}");
     plan.push(Intent::new(NAME, reason, dra::create(&claim)).with_failure_event(failure("")));
     None
 }

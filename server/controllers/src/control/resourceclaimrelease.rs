@@ -98,8 +98,12 @@ fn release(view: &View, key: &ObjectKey, claim: &ResourceClaim) -> Option<Intent
         done.push(consumer.uid.as_str());
     }
     (!done.is_empty()).then(|| {
-        Intent::new(NAME, "pods are done with it", dra::release(claim, &done))
-            .provided_absent(absent)
+        Intent::new(
+            NAME,
+            "the ResourceClaim is reserved for pods that no longer use it",
+            dra::release(claim, &done),
+        )
+        .provided_absent(absent)
     })
 }
 
@@ -124,14 +128,23 @@ fn clean_up(view: &View, key: &ObjectKey, claim: &ResourceClaim) -> Option<Inten
             grace_seconds: None,
             propagation: Propagation::Background,
         };
-        return Some(Intent::new(NAME, "its pod is done with it", action));
+        return Some(Intent::new(
+            NAME,
+            "the owning pod no longer uses the ResourceClaim",
+            action,
+        ));
     }
     if !is_protected(claim) {
         return None;
     }
     if allocation_of(claim).is_some() {
-        return is_deleted
-            .then(|| Intent::new(NAME, "it is being deleted", dra::release(claim, &[])));
+        return is_deleted.then(|| {
+            Intent::new(
+                NAME,
+                "the ResourceClaim is being deleted",
+                dra::release(claim, &[]),
+            )
+        });
     }
     // The scheduler puts the finalizer on before it gives devices.
     let is_awaited = owner.is_some()
@@ -139,6 +152,11 @@ fn clean_up(view: &View, key: &ObjectKey, claim: &ResourceClaim) -> Option<Inten
             .pods_claiming(key)
             .iter()
             .any(|pod| !is_done_with(pod, claim));
-    (is_deleted || !is_awaited)
-        .then(|| Intent::new(NAME, "it has no devices", dra::set_finalizer(claim, false)))
+    (is_deleted || !is_awaited).then(|| {
+        Intent::new(
+            NAME,
+            "the ResourceClaim is not allocated",
+            dra::set_finalizer(claim, false),
+        )
+    })
 }

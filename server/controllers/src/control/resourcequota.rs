@@ -78,7 +78,7 @@ impl Controller for ResourceQuotaController {
         });
         plan.push(Intent::new(
             NAME,
-            "another amount is in use",
+            "the quota usage changed",
             Action::UpdateStatus {
                 kind: kinds::RESOURCE_QUOTA.clone(),
                 object: object_value(&updated),

@@ -40,7 +40,7 @@ impl Controller for RootCaPublisher {
         let Some(existing) = view.objects.root_cas.get(&name) else {
             plan.push(Intent::new(
                 NAME,
-                "every namespace has the cluster's CA",
+                "the namespace has no root CA ConfigMap",
                 Action::Create {
                     kind: kinds::CONFIG_MAP.clone(),
                     namespace: key.name.clone(),
@@ -62,7 +62,7 @@ impl Controller for RootCaPublisher {
             updated.data = Some([(CA_KEY.to_owned(), self.ca_pem.clone())].into());
             plan.push(Intent::new(
                 NAME,
-                "it does not hold the cluster's CA",
+                "the ConfigMap does not contain the current root CA",
                 Action::Update {
                     kind: kinds::CONFIG_MAP.clone(),
                     object: object_value(&updated),

@@ -82,7 +82,7 @@ impl Controller for TokensController {
             if recorded_uid.is_some() {
                 plan.push(Intent::new(
                     NAME,
-                    "its service account is gone",
+                    "the Secret's ServiceAccount was deleted",
                     Action::Delete {
                         kind: kinds::SECRET.clone(),
                         namespace: key.namespace.clone(),
@@ -100,7 +100,7 @@ impl Controller for TokensController {
         if recorded_uid.is_none() || !secret.has_token {
             plan.push(Intent::new(
                 NAME,
-                "it has no token yet",
+                "the Secret has no token yet",
                 Action::PopulateTokenSecret {
                     namespace: key.namespace.clone(),
                     name: key.name.clone(),
@@ -113,7 +113,7 @@ impl Controller for TokensController {
         } else if secret.ca_cert.as_deref().unwrap_or_default() != encoded_ca {
             plan.push(Intent::new(
                 NAME,
-                "the cluster has another authority",
+                "the cluster CA changed",
                 Action::Patch {
                     kind: kinds::SECRET.clone(),
                     namespace: key.namespace.clone(),

@@ -38,7 +38,7 @@ impl Controller for ServiceAccountController {
         }
         plan.push(Intent::new(
             NAME,
-            "every namespace has a default service account",
+            "the namespace has no default ServiceAccount",
             Action::Create {
                 kind: kinds::SERVICE_ACCOUNT.clone(),
                 namespace: key.name.clone(),

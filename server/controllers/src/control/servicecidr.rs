@@ -51,8 +51,10 @@ fn update_ready_condition(
     plan: &mut Plan,
 ) {
     let message = match dependent {
-        Some(service) => format!("service {service} still has an address of it"),
-        None if is_terminating(cidr) => "it gives no more addresses".to_owned(),
+        Some(service) => format!("service {service} still has a cluster IP in this ServiceCIDR"),
+        None if is_terminating(cidr) => {
+            "the ServiceCIDR is terminating and no longer allocates IPs".to_owned()
+        }
         None => "Kubernetes Service CIDR is ready".to_owned(),
     };
     let desired = DesiredCondition {

@@ -180,8 +180,8 @@ impl Controller for ServiceTargetController {
         let mut updated = Service::clone(service);
         updated.status.get_or_insert_default().conditions = new;
         let reason = match &reported {
-            Some(finding) => format!("service {key} leads nowhere: {}", finding.message),
-            None => format!("service {key} leads somewhere"),
+            Some(finding) => format!("Service {key} has no backends: {}", finding.message),
+            None => format!("Service {key} has backends again"),
         };
         let mut intent = Intent::new(
             NAME,
@@ -196,7 +196,7 @@ impl Controller for ServiceTargetController {
                 kinds::SERVICE,
                 metadata,
                 finding.reason,
-                format!("It leads nowhere: {}", finding.message),
+                format!("Service has no backends: {}", finding.message),
             ));
         }
         plan.push(intent);

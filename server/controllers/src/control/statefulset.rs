@@ -136,7 +136,7 @@ fn update_status(set: &StatefulSet, status: StatefulSetStatus) -> Intent {
     updated.status = Some(status);
     Intent::new(
         NAME,
-        "the pods' states changed",
+        "the status of the StatefulSet's pods changed",
         Action::UpdateStatus {
             kind: kinds::STATEFUL_SET.clone(),
             object: object_value(&updated),
@@ -253,7 +253,7 @@ impl<'a> Reconciliation<'a> {
                         name(pod)
                     );
                     let event = self.parent.warning("RecreatingFailedPod", message);
-                    let reason = "it has ended, and should run".to_owned();
+                    let reason = "the pod terminated and must be recreated".to_owned();
                     plan.push(
                         self.parent
                             .delete(reason, pod)
@@ -262,7 +262,7 @@ impl<'a> Reconciliation<'a> {
                     );
                 }
                 Some(pod) if self.should_force_delete(pod) => {
-                    let reason = "its node is silent".to_owned();
+                    let reason = "the pod's node is unreachable".to_owned();
                     plan.push(forced(self.parent.delete(reason, pod)).in_wave(wave));
                 }
                 Some(pod) => {
@@ -303,7 +303,7 @@ impl<'a> Reconciliation<'a> {
             let is_first = first_unhealthy.is_some_and(|it| Arc::ptr_eq(it, pod));
             let can_delete = !in_order || is_healthy(pod) || is_first;
             if !is_terminating(pod) && can_delete {
-                let reason = format!("{} has fewer replicas", self.description());
+                let reason = format!("{} was scaled down", self.description());
                 plan.push(self.parent.delete(reason, pod).in_wave(wave));
             }
             if in_order {
@@ -361,7 +361,7 @@ impl<'a> Reconciliation<'a> {
         let wave_of_pod = wave + u32::from(!claims.is_empty());
         plan.intents
             .extend(claims.into_iter().map(|claim| claim.in_wave(wave)));
-        let reason = format!("{} lacks its pod {index}", self.description());
+        let reason = format!("{} has no pod with ordinal {index}", self.description());
         plan.push(self.parent.create(reason, &pod).in_wave(wave_of_pod));
     }
 

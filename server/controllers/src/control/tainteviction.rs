@@ -132,7 +132,7 @@ fn eviction_time(
 /// Says why the pod goes, then deletes it.
 fn evict(view: &View, pod: &Arc<Pod>, node: &str, plan: &mut Plan) {
     let key = ObjectKey::of(&pod.metadata);
-    let reason = format!("it does not tolerate the taints of node {node} any longer");
+    let reason = format!("the pod no longer tolerates the taints of node {node}");
     let mut updated = Pod::clone(pod);
     let status = updated.status.get_or_insert_default();
     let message = "Taint manager: deleting due to NoExecute taint";

@@ -45,7 +45,7 @@ impl Controller for TokenCleaner {
         }
         plan.push(Intent::new(
             NAME,
-            "it has ended",
+            "the bootstrap token expired",
             Action::Delete {
                 kind: kinds::SECRET.clone(),
                 namespace: key.namespace.clone(),

@@ -111,7 +111,7 @@ impl Controller for AttachDetachController {
             for attachment in remaining.filter(ours) {
                 plan.push(delete_attachment(
                     attachment,
-                    "its volume is gone".to_owned(),
+                    "the PV was deleted".to_owned(),
                 ));
             }
             return plan;
@@ -212,7 +212,12 @@ fn attach(view: &View, disk: &CsiVolume<'_>, users: &PodsByNode<'_>, plan: &mut 
         }
         if let Some((holder, cause)) = waiting(&attached_nodes) {
             let message = format!("Multi-Attach error for volume {:?} {cause}", disk.name);
-            emit_attach_failure(pods, &message, &format!("node {holder} has it"), plan);
+            emit_attach_failure(
+                pods,
+                &message,
+                &format!("the volume is attached to node {holder}"),
+                plan,
+            );
             continue;
         }
         let attachment = json!({
@@ -227,7 +232,7 @@ fn attach(view: &View, disk: &CsiVolume<'_>, users: &PodsByNode<'_>, plan: &mut 
         });
         plan.push(Intent::new(
             NAME,
-            format!("a pod on {node} needs it"),
+            format!("a pod on node {node} needs the volume"),
             Action::Create {
                 kind: kinds::VOLUME_ATTACHMENT.clone(),
                 namespace: String::new(),
@@ -304,7 +309,7 @@ fn report_attach_result(
         };
         let mut intent = Intent::new(
             NAME,
-            format!("volume {} is attached to it", disk.name),
+            format!("volume {} is attached to the node", disk.name),
             patch_volumes_attached(node, disk, true),
         );
         if let Some(pod) = pods.first() {
@@ -317,7 +322,7 @@ fn report_attach_result(
         let cause = error
             .message
             .as_deref()
-            .unwrap_or("the driver says no more");
+            .unwrap_or("the CSI driver gave no error message");
         let message = format!(
             "AttachVolume.Attach failed for volume {:?} : {cause}",
             disk.name
@@ -341,7 +346,7 @@ fn not_ready_since(node: &Node) -> Option<jiff::Timestamp> {
 fn detach(view: &View, disk: &CsiVolume<'_>, attachment: &VolumeAttachment, plan: &mut Plan) {
     let name = &attachment.spec.node_name;
     let Some(node) = view.node(name) else {
-        let mut intent = delete_attachment(attachment, format!("node {name} is gone"));
+        let mut intent = delete_attachment(attachment, format!("node {name} no longer exists"));
         intent.absent.push(Absent {
             kind: kinds::NODE.clone(),
             namespace: String::new(),
@@ -360,14 +365,14 @@ fn detach(view: &View, disk: &CsiVolume<'_>, attachment: &VolumeAttachment, plan
         return;
     }
     if is_reported_attached(node, disk) {
-        let cause = format!("no pod on it needs volume {}", disk.name);
+        let cause = format!("no pod on the node needs volume {}", disk.name);
         plan.push(Intent::new(
             NAME,
             cause,
             patch_volumes_attached(node, disk, false),
         ));
     }
-    let cause = format!("no pod on {name} needs it");
+    let cause = format!("no pod on node {name} needs the volume");
     plan.push(delete_attachment(attachment, cause).in_wave(1));
 }
 

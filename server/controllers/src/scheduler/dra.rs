@@ -196,7 +196,7 @@ impl Claims {
             let selector = allocation_of(claim).and_then(|it| it.node_selector.as_ref());
             if selector.is_some_and(|it| !nodeaffinity::selector_matches(it, state.node)) {
                 let detail = format!(
-                    "the devices of claim {} are elsewhere",
+                    "the devices of claim {} are not accessible from this node",
                     ObjectKey::of(&claim.metadata)
                 );
                 return Err(AllocationFailure::on_node(
@@ -295,7 +295,7 @@ fn unusable_reason(view: &View, claim: &ResourceClaim, pod: &Pod, is_own: bool) 
         Some("was not created for this pod".to_owned())
     } else if consumers(claim).len() >= MAX_CONSUMERS && !is_reserved_for(claim, pod) {
         Some(format!(
-            "is in use by {MAX_CONSUMERS} pods, which is the most"
+            "is already reserved for the maximum of {MAX_CONSUMERS} pods"
         ))
     } else {
         let tainted = eviction(view, claim).filter(|(at, _)| *at <= view.now());

@@ -158,32 +158,39 @@ fn explain_pending(view: &View, pod: &Arc<Pod>) -> Option<Explanation> {
 
 fn pre_bind_message(item: &QueueItem<'_>, what: &str) -> String {
     let whose = match item {
-        QueueItem::Single(_) => "its claims",
-        QueueItem::Group(_) => "the claims of its group",
+        QueueItem::Single(_) => "the pod's claims",
+        QueueItem::Group(_) => "the claims of the pod's group",
     };
-    format!("{whose} get their {what} there first")
+    format!("{whose} must be assigned their {what} on that node first")
 }
 
 /// Why the scheduler does not look at a pod, whatever the nodes say, and what would help.
 fn skip_reason(view: &View, pod: &Pod) -> Option<(String, Vec<String>)> {
     if is_finished(pod) {
-        return Some(("it has ended".to_owned(), Vec::new()));
+        return Some(("the pod has terminated".to_owned(), Vec::new()));
     }
     if is_terminating(pod) {
-        return Some(("it is being deleted".to_owned(), Vec::new()));
+        return Some(("the pod is being deleted".to_owned(), Vec::new()));
     }
     let name = named_scheduler(pod);
     if view.schedulers().named(name).is_none() {
         let known: Vec<&str> = view.schedulers().names().collect();
         let help = format!(
-            "{name} has to place it, or ConfigMap {CONFIG_NAMESPACE}/{CONFIG_MAP} needs a profile of that name; known: {}",
+            "run a scheduler named {name}, or add a profile with that name to ConfigMap \
+             {CONFIG_NAMESPACE}/{CONFIG_MAP}; known: {}",
             known.join(", ")
         );
-        let message = format!("it asks for the scheduler {name}, which is no part of the cluster");
+        let message =
+            format!("the pod requests scheduler {name}, which is not a built-in scheduler profile");
         return Some((message, vec![help]));
     }
     let gates = pod.spec.as_ref()?.scheduling_gates.iter().flatten();
-    let help = gates.map(|gate| format!("whoever set the gate {} has to take it away", gate.name));
+    let help = gates.map(|gate| {
+        format!(
+            "remove the scheduling gate {}, or wait for its controller to remove it",
+            gate.name
+        )
+    });
     is_gated(pod).then(|| (GATED_MESSAGE.to_owned(), help.collect()))
 }
 
@@ -260,13 +267,16 @@ fn reasons_of(
         | Rejection::ClaimInUse
         | Rejection::TooManyVolumes
         | Rejection::Unschedulable => String::new(),
-        Rejection::Taint(taint) => format!("{}, which it does not tolerate", taint.effect),
-        Rejection::AddedAffinity => format!("{} asks it of all pods", profile.scheduler.name),
+        Rejection::Taint(taint) => format!("{}, which the pod does not tolerate", taint.effect),
+        Rejection::AddedAffinity => format!(
+            "required for all pods by scheduler profile {}",
+            profile.scheduler.name
+        ),
         Rejection::NodeAffinity => nodeaffinity::detail(profile.spec, state.node),
         Rejection::Ports => {
             let taken = filter::conflicting_ports(profile, state);
             let taken = taken.map(|(protocol, _, number)| format!("{number}/{protocol}"));
-            format!("taken: {}", taken.collect::<Vec<_>>().join(", "))
+            format!("in use: {}", taken.collect::<Vec<_>>().join(", "))
         }
         Rejection::Devices(failure) => failure.detail.clone(),
         Rejection::Volumes(_) => profile.volumes.detail(state.node),
@@ -275,15 +285,15 @@ fn reasons_of(
         }
         Rejection::PodAffinity(term) => {
             let key = &affinity.affinity[*term].domains.key;
-            format!("none of those that it seeks is in its {key}")
+            format!("no pod that matches the pod's affinity is in this {key}")
         }
         Rejection::PodAntiAffinity(term) => {
             let key = &affinity.anti_affinity[*term].domains.key;
-            format!("one that it avoids is in its {key}")
+            format!("a pod that matches the pod's anti-affinity is in this {key}")
         }
         Rejection::ExistingAntiAffinity(term) => {
             let key = &affinity.existing_anti_affinity[*term].domains.key;
-            format!("one that avoids it is in its {key}")
+            format!("a pod whose anti-affinity matches this pod is in this {key}")
         }
     };
     let reasons = rejection.reasons().into_iter().map(|reason| Reason {

@@ -114,11 +114,11 @@ impl<'a> Gang<'a> {
     fn help(&self, view: &View) -> Option<String> {
         let (kind, key) = (self.kind.kind(), &self.key);
         let Some(group) = self.group else {
-            return Some(format!("there has to be a {kind} {key}"));
+            return Some(format!("create {kind} {key}"));
         };
         let total = placed(view, self.kind, key) + self.waiting.len();
         let missing = group.min_members.saturating_sub(total);
-        (missing > 0).then(|| format!("{kind} {key} needs {missing} more that name it"))
+        (missing > 0).then(|| format!("{kind} {key} needs {missing} more member pod(s)"))
     }
 
     /// What the group wants of the cluster as a whole, and it does not have. Its own pods' share is theirs.
@@ -180,13 +180,13 @@ impl<'a> Round<'a> {
         }
         let total = placed + gang.waiting.len();
         if total < min_members {
-            let message = format!("{kind} {key} needs {min_members} pods at once, and has {total}");
+            let message = format!("{kind} {key} requires {min_members} pods, but has only {total}");
             return all_unschedulable(message);
         }
         if let Some(shortage) = gang.shortage(&self.cluster, group) {
             let (resource, amounts) = (&shortage.resource, shortage.amounts());
             return all_unschedulable(format!(
-                "{kind} {key} wants more {resource} than the cluster has for it: {amounts}"
+                "{kind} {key} requires more {resource} than the cluster has available: {amounts}"
             ));
         }
         self.equivalent_pods.reset();
@@ -200,7 +200,7 @@ impl<'a> Round<'a> {
         }
         self.cluster.rollback(checkpoint, &trial.placements());
         let message = format!(
-            "{kind} {key} needs {min_members} pods at once, and there is room for {}. For the next, {}",
+            "{kind} {key} requires {min_members} pods, but only {} fit. For the next pod, {}",
             placed + fit,
             trial.failure
         );

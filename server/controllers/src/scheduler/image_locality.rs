@@ -121,7 +121,7 @@ mod tests {
             assert_eq!(
                 normalize_name(normalized),
                 normalized,
-                "it is whole already"
+                "normalization must be idempotent"
             );
         }
     }

@@ -200,7 +200,7 @@ pub(super) fn evict(victim: &Pod, preemptor: &Pod, node: &str, now: Timestamp) -
         "Preempted",
         format!("Preempted by pod {} on node {node}", uid(preemptor)),
     );
-    let reason = format!("pod {} matters more", ObjectKey::of(&preemptor.metadata));
+    let reason = format!("preempted by pod {}", ObjectKey::of(&preemptor.metadata));
     let mut intents = Vec::new();
     let mut status = victim.status.clone().unwrap_or_default();
     let message = format!("{SCHEDULER_NAME}: preempting to accommodate a higher priority pod");

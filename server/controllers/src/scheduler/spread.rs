@@ -84,11 +84,13 @@ impl HardSpread {
     pub fn detail(&self, node: usize) -> String {
         let key = &self.domains.key;
         let Some(domain) = self.domains.of_node[node] else {
-            return format!("it has no label {key}");
+            return format!("the node has no label {key}");
         };
         let (there, fewest) = (self.counts[domain as usize], self.fewest);
         let max = self.max_skew;
-        format!("{there} are in its {key} and {fewest} where they are fewest, with maxSkew {max}")
+        format!(
+            "this {key} has {there} matching pods and the minimum is {fewest}, with maxSkew {max}"
+        )
     }
 }
 

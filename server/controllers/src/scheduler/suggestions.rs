@@ -23,7 +23,7 @@ pub(super) fn suggest<'a>(
     let mut help: Vec<String> = claims_of(pod)
         .filter_map(|(key, ephemeral)| match view.claim(&key) {
             None if ephemeral => None,
-            None => Some(format!("there has to be a claim {key}")),
+            None => Some(format!("create PersistentVolumeClaim {key}")),
             Some(claim) => volume_suggestion(view, &key, claim),
         })
         .collect();
@@ -43,25 +43,27 @@ fn volume_suggestion(
     let size = requested(claim).and_then(|amounts| amounts.get("storage"));
     let size = size.map_or("any size", |size| size.0.as_str());
     let manual = |class: &str| {
-        format!("claim {key} waits for a free volume of {size}{class}, which somebody has to make")
+        format!(
+            "claim {key} needs an available volume of {size}{class}; create a matching PersistentVolume"
+        )
     };
     match (class_name(claim), class_of(view, claim)) {
         (None, _) if default_class(view).is_none() => Some(format!(
-            "claim {key} names no class, and none is the default"
+            "claim {key} has no storage class, and there is no default StorageClass"
         )),
         (None, _) => None,
-        (Some(""), _) => Some(manual(" without a class")),
+        (Some(""), _) => Some(manual(" without a storage class")),
         (Some(name), None) => Some(format!(
-            "claim {key} names the class {name}, which is missing"
+            "claim {key} uses StorageClass {name}, which does not exist"
         )),
         (Some(name), Some(class)) if class.provisioner == NO_PROVISIONER => {
-            Some(manual(&format!(" and class {name}")))
+            Some(manual(&format!(" with storage class {name}")))
         }
         (_, Some(class)) if waits_for_consumer(class) => None,
         (_, Some(class)) => {
             let provisioner = &class.provisioner;
             Some(format!(
-                "claim {key} waits for a volume that {provisioner} makes"
+                "claim {key} is waiting for {provisioner} to provision a volume"
             ))
         }
     }
@@ -86,7 +88,7 @@ fn preemption_suggestion<'a>(
     let node = cluster.nodes[candidate.node].name;
     let names = names(&candidate.victims);
     Some(format!(
-        "{node} would take it without {names}, who would go for a pod of a priority above {highest}"
+        "the pod would fit on {node} by preempting {names}, which requires a priority above {highest}"
     ))
 }
 
@@ -100,9 +102,9 @@ fn names(pods: &[&Arc<Pod>]) -> String {
 /// Who goes from a node, so that a pod can have it.
 pub(super) fn describe_preemption(node: &str, victims: &[&Arc<Pod>]) -> String {
     match victims {
-        [] => format!("{node} takes it when those that are leaving have gone"),
+        [] => format!("the pod will fit on {node} once its terminating pods have exited"),
         _ => format!(
-            "{node} takes it in place of {}, of lower priority",
+            "the pod will fit on {node} after preempting {}",
             names(victims)
         ),
     }

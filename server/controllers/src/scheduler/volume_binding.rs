@@ -246,19 +246,21 @@ impl PodVolumes {
             .iter()
             .filter(|volume| !is_accessible_from(volume, node));
         let mut details: Vec<String> = inaccessible
-            .map(|volume| format!("volume {} is not within its reach", name(volume)))
+            .map(|volume| format!("volume {} is not accessible from this node", name(volume)))
             .collect();
         if let Err(unbound) = self.assign(node) {
             let claim = ObjectKey::of(&unbound.claim.metadata);
             details.push(match unbound.selected.as_deref() {
                 Some(other) if node.metadata.name.as_deref() != Some(other) => {
-                    format!("the volume of claim {claim} is made for {other}")
+                    format!("the volume for claim {claim} is being provisioned on node {other}")
                 }
                 _ if !unbound.has_capacity(node) => {
                     let driver = &unbound.class.provisioner;
-                    format!("{driver} has no room here for the volume of claim {claim}")
+                    format!("{driver} has insufficient capacity on this node for claim {claim}")
                 }
-                _ => format!("claim {claim} finds no volume here, and none can be made"),
+                _ => {
+                    format!("no volume for claim {claim} exists or can be provisioned on this node")
+                }
             });
         }
         details.join("; ")
@@ -321,7 +323,7 @@ pub(super) fn pre_bind(cluster: &mut Cluster<'_>, pod: &Pod, node: usize) -> Opt
                 cluster.assigned_volumes.insert(name(volume).to_owned());
                 intents.push(Intent::new(
                     SCHEDULER_NAME,
-                    format!("its pod goes to {node_name}, which reaches the volume"),
+                    format!("the PVC's pod is being scheduled to node {node_name}, which can access the PV"),
                     reserve(volume, &unbound.claim),
                 ));
             }
@@ -331,7 +333,7 @@ pub(super) fn pre_bind(cluster: &mut Cluster<'_>, pod: &Pod, node: usize) -> Opt
                 cluster.selected_nodes.insert(key, node_name.to_owned());
                 intents.push(Intent::new(
                     SCHEDULER_NAME,
-                    format!("its pod goes to {node_name}"),
+                    format!("the PVC's pod is being scheduled to node {node_name}"),
                     Action::Patch {
                         kind: kinds::PERSISTENT_VOLUME_CLAIM.clone(),
                         namespace: claim.namespace.clone().unwrap_or_default(),

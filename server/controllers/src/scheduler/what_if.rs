@@ -77,7 +77,7 @@ pub enum WhatIfError {
     View(#[from] ViewError),
     #[error(transparent)]
     Patch(#[from] Status),
-    #[error("the controllers did not come to an end with it")]
+    #[error("the what-if simulation did not converge")]
     NotConverged,
 }
 

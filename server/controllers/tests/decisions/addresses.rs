@@ -53,7 +53,7 @@ fn load_balancer_uses_ready_node_ips() {
 
     let writes = world.writes;
     world.settle();
-    assert_eq!(world.writes, writes, "at rest nothing is written");
+    assert_eq!(world.writes, writes, "a settled cluster must not write");
 
     let mut lost = world.get(kinds::NODE, "", "a").unwrap().clone();
     lost["status"]["conditions"][0]["status"] = "Unknown".into();
@@ -88,7 +88,7 @@ fn port_conflict_blocks_newer_service_until_port_is_freed() {
     let rejected = world.get(kinds::SERVICE, "default", "new").unwrap();
     assert_eq!(
         rejected["status"]["conditions"][0]["message"],
-        "port 80/TCP of the nodes leads to service default/old"
+        "port 80/TCP on the nodes is already used by service default/old"
     );
     world.assert_fixpoint();
 
@@ -125,7 +125,7 @@ fn new_pool_serves_only_pending_services() {
     world.settle();
     assert_eq!(addresses(&world, "old"), ["192.168.7.9"]);
     assert_eq!(addresses(&world, "new"), ["192.168.7.10"]);
-    assert!(world.has_event("IPAllocated", "Assigned 192.168.7.10 of address pool lan"));
+    assert!(world.has_event("IPAllocated", "Assigned 192.168.7.10 from address pool lan"));
     world.assert_fixpoint();
 
     // Without the pool all is as before: the port is taken.

@@ -222,7 +222,7 @@ fn constraints_cause_backtracking() {
     assert!(
         fixture
             .claim("r", &constrained(2, "matchAttribute"))
-            .contains("no choice of them")
+            .contains("no combination satisfies")
     );
 }
 
@@ -365,10 +365,13 @@ fn pod_is_bound_after_binding_conditions_are_met() {
         "a",
         "{devices: [{name: d, bindingConditions: [Attached], bindingFailureConditions: [Stuck]}]}",
     );
-    let waits = "its claims get their devices there first";
+    let waits = "the pod's claims must be assigned their devices on that node first";
     assert_eq!(fixture.claim("p", ONE), waits);
     fixture.0.advance(SignedDuration::from_secs(601));
-    assert!(fixture.has_event_containing("condition Attached of device d did not come within 10m"));
+    assert!(
+        fixture
+            .has_event_containing("timed out after 10m waiting for condition Attached of device d")
+    );
     for (condition, outcome) in [("Stuck", waits), ("Attached", "a: d")] {
         let mut claim = fixture.field(kinds::RESOURCE_CLAIM, "p", "");
         let condition = json!({"type": condition, "status": "True", "reason": "R", "lastTransitionTime": fixture.0.now.to_string()});
@@ -381,7 +384,7 @@ fn pod_is_bound_after_binding_conditions_are_met() {
         fixture.0.settle();
         assert_eq!(fixture.outcome("p"), outcome);
     }
-    assert!(fixture.has_event_containing("device d has the condition Stuck"));
+    assert!(fixture.has_event_containing("device d reported the binding failure condition Stuck"));
 }
 
 #[test]

@@ -79,15 +79,15 @@ fn every_reason_has_its_amounts_labels_and_names() {
     assert_eq!(
         rejections(&explanation),
         [
-            "a: node(s) had untolerated taint {role: x}: NoSchedule, which it does not tolerate; \
-             node(s) didn't match Pod's node affinity/selector: wants disk=ssd, has hdd; \
-             Insufficient cpu: wants 3, free 2 of 2",
+            "a: node(s) had untolerated taint {role: x}: NoSchedule, which the pod does not tolerate; node(s) \
+             didn't match Pod's node affinity/selector: wants disk=ssd, has hdd; Insufficient cpu: wants 3, free 2 \
+             of 2",
             "b: Insufficient cpu: wants 3, free 1.2 of 4",
         ]
     );
     assert_eq!(
         explanation.help,
-        ["b would take it without default/other, who would go for a pod of a priority above 7"]
+        ["the pod would fit on b by preempting default/other, which requires a priority above 7"]
     );
 }
 
@@ -142,12 +142,15 @@ fn blocked_pods_get_suggestions() {
     let help = |pod: &str| explain(&cluster, pod).help;
     assert_eq!(
         help("gated"),
-        ["whoever set the gate quota has to take it away"]
+        ["remove the scheduling gate quota, or wait for its controller to remove it"]
     );
-    assert_eq!(help("missing"), ["there has to be a claim default/none"]);
+    assert_eq!(
+        help("missing"),
+        ["create PersistentVolumeClaim default/none"]
+    );
     assert_eq!(
         help("unbound"),
-        ["claim default/data names the class fast, which is missing"]
+        ["claim default/data uses StorageClass fast, which does not exist"]
     );
 }
 
@@ -215,12 +218,16 @@ fn what_if_runs_workload_controllers() {
     assert_eq!(
         node_names(&outcomes[0]),
         ["a", "b", "b"],
-        "a has one cpu left, b two"
+        "node a has one free CPU and node b has two"
     );
     assert_eq!(node_names(&outcomes[1]), ["a", "b"]);
     assert_eq!(outcomes[2].pods.len(), 2);
     assert!(outcomes[2].pods.iter().all(|pod| pod.node.is_some()));
-    assert_eq!(outcomes[3].pods.len(), 2, "as many as run at once");
+    assert_eq!(
+        outcomes[3].pods.len(),
+        2,
+        "the Job must have as many pods as its parallelism"
+    );
     assert_eq!(node_names(&outcomes[4]), ["-"]);
     let obstacle = outcomes[4].obstacle.as_ref().unwrap();
     assert!(rejections(obstacle)[0].contains("Insufficient cpu: wants 3"));
@@ -248,7 +255,7 @@ fn what_if_updates_existing_workloads() {
     assert_eq!(
         node_names(&grown),
         ["-", "a", "b"],
-        "the second beside the one that runs"
+        "the second pod must be added next to the running one"
     );
     assert!(outcome(&cluster, 0, "1500m").pods.is_empty());
 }

@@ -72,8 +72,8 @@ fn gang_is_scheduled_all_or_nothing() {
     add(&mut cluster, kinds::POD_GROUP, group("train", 4));
     let plan = scheduler::plan(&cluster, 1);
     assert!(bindings(&plan).is_empty());
-    let message = "PodGroup default/train needs 4 pods at once, and there is room for 3. \
-        For the next, 0/2 nodes are available: 2 Insufficient cpu.";
+    let message = "PodGroup default/train requires 4 pods, but only 3 fit. For the next pod, 0/2 nodes are available: 2 \
+         Insufficient cpu.";
     assert_eq!(unschedulable(&plan), vec![(message.to_owned(), None); 4]);
     // It holds no room meanwhile.
     let small = pod("small", requesting("1", "1Mi"));
@@ -101,14 +101,14 @@ fn incomplete_gang_reports_what_is_missing() {
     };
     let (message, help) = explain(&cluster, "train-0");
     assert_eq!(message, "PodGroup default/train not found");
-    assert_eq!(help, ["there has to be a PodGroup default/train"]);
+    assert_eq!(help, ["create PodGroup default/train"]);
     add(&mut cluster, kinds::POD_GROUP, group("train", 3));
     let (message, help) = explain(&cluster, "train-1");
     assert_eq!(
         message,
-        "PodGroup default/train needs 3 pods at once, and has 2"
+        "PodGroup default/train requires 3 pods, but has only 2"
     );
-    assert_eq!(help, ["PodGroup default/train needs 1 more that name it"]);
+    assert_eq!(help, ["PodGroup default/train needs 1 more member pod(s)"]);
     // One of scheduler plugins can ask for room in the whole cluster.
     let mut plugin = group("plugin", 0);
     plugin["spec"] = json!({"minMember": 2, "minResources": {"cpu": "9"}});
@@ -119,7 +119,7 @@ fn incomplete_gang_reports_what_is_missing() {
     add(&mut cluster, kinds::POD, second);
     assert_eq!(
         explain(&cluster, "labelled").0,
-        "PodGroup default/plugin wants more cpu than the cluster has for it: wants 9, free 4 of 4"
+        "PodGroup default/plugin requires more cpu than the cluster has available: wants 9, free 4 of 4"
     );
     plugin["spec"]["minResources"]["cpu"] = json!("4");
     add(&mut cluster, kind, plugin);
@@ -150,7 +150,10 @@ fn no_preemption_unless_the_whole_gang_fits() {
     add(&mut cluster, kinds::POD_GROUP, group("train", 3));
     let plan = scheduler::plan(&cluster, 1);
     assert_eq!(victims(&plan), ["one", "two"]);
-    assert!(bindings(&plan).is_empty(), "they go when all have room");
+    assert!(
+        bindings(&plan).is_empty(),
+        "no pod may be bound until all of them fit"
+    );
     assert!(unschedulable(&plan).iter().all(|(_, node)| node.is_some()));
 }
 
@@ -228,7 +231,11 @@ fn what_if_applies_gang_scheduling() {
         let group = group("train", i64::try_from(parallelism).unwrap());
         let objects = vec![(kinds::POD_GROUP.clone(), group), (kinds::JOB.clone(), job)];
         let mut outcomes = scheduler::simulate(cluster.clone(), objects, &|_| {}).unwrap();
-        assert_eq!(outcomes.len(), 1, "a group has no pods of its own");
+        assert_eq!(
+            outcomes.len(),
+            1,
+            "a PodGroup must not get an outcome of its own"
+        );
         outcomes.remove(0)
     };
     let fits = outcome(4);
@@ -237,5 +244,5 @@ fn what_if_applies_gang_scheduling() {
     let waits = outcome(5);
     assert!(waits.pods.iter().all(|pod| pod.node.is_none()));
     let message = waits.obstacle.unwrap().message.unwrap();
-    assert!(message.contains("room for 4"), "{message}");
+    assert!(message.contains("only 4 fit"), "{message}");
 }

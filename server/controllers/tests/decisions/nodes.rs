@@ -91,7 +91,11 @@ fn full_disruption_evicts_nothing() {
     world.advance(SignedDuration::from_secs(60));
     assert_eq!(world.all(kinds::POD).len(), 4);
     assert_eq!(world.active_pods().len(), 4);
-    assert_eq!(world.ready_pods(), 4, "nobody else could serve");
+    assert_eq!(
+        world.ready_pods(),
+        4,
+        "pods must stay ready during a full disruption"
+    );
     for node in ["n1", "n2", "n3"] {
         assert_eq!(ready_status(&world, node), "Unknown");
         assert_eq!(
@@ -133,7 +137,7 @@ fn node_evictions_are_rate_limited() {
             world.advance(SignedDuration::from_secs(seconds));
             let taints = names.iter().flat_map(|node| taints(&world, node));
             let emptied = taints.filter(|it| it.ends_with("NoExecute")).count();
-            assert_eq!(emptied, wanted, "of {all} nodes");
+            assert_eq!(emptied, wanted, "cluster of {all} nodes");
         }
     }
 }

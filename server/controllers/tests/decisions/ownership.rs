@@ -44,7 +44,7 @@ fn foreground_deletion_waits_for_the_last_dependent() {
         let sets = world.all(kinds::REPLICA_SET).len();
         assert!(
             pods == 0 || sets == 1,
-            "the ReplicaSet went before its pods"
+            "the ReplicaSet was deleted before its pods"
         );
         assert!(sets == 0 || world.all(kinds::DEPLOYMENT).len() == 1);
     });

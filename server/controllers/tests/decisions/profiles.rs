@@ -20,7 +20,7 @@ fn configure(view: &mut View, profiles: &str) {
     view.update(kinds::CONFIG_MAP, Change::Upsert(object))
         .unwrap();
     let names: Vec<&str> = view.schedulers().names().collect();
-    assert!(names.len() > 1, "the file has faults");
+    assert!(names.len() > 1, "the scheduler configuration is invalid");
 }
 
 fn of(scheduler: &str, name: &str, spec: Value) -> Value {
@@ -68,7 +68,7 @@ fn each_profile_has_its_own_scoring_strategy() {
     let message = explanation.message.unwrap();
     assert_eq!(
         message,
-        "it asks for the scheduler packed, which is no part of the cluster"
+        "the pod requests scheduler packed, which is not a built-in scheduler profile"
     );
     assert!(explanation.help[0].ends_with("known: default-scheduler"));
     configure(

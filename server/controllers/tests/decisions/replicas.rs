@@ -128,7 +128,7 @@ proptest! {
 
     /// Whatever the view has missed and whenever the leader changes, there is never a pod too many.
     #[test]
-    fn there_is_never_a_pod_too_many(
+    fn active_pods_never_exceed_replicas(
         seed in any::<u64>(),
         replicas in 1usize..12,
         crashes in 0usize..5,

@@ -185,7 +185,10 @@ fn recreate_starts_nothing_while_an_old_pod_runs() {
         let pods = world.all(kinds::POD);
         let image = |pod: &&&Value| pod["spec"]["containers"][0]["image"] == "web:1";
         let old = pods.iter().filter(image).count();
-        assert!(old == 0 || old == pods.len(), "old and new side by side");
+        assert!(
+            old == 0 || old == pods.len(),
+            "old and new pods exist at the same time"
+        );
     });
     assert_eq!(images(&world), ["web:2"; 3]);
     world.assert_fixpoint();

@@ -6,9 +6,9 @@ use trireme_reference_model::scenario;
 
 fn files() -> Vec<PathBuf> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/control");
-    let entries = std::fs::read_dir(folder).expect("the controllers' folder");
+    let entries = std::fs::read_dir(folder).expect("failed to list the scenario directory");
     let mut files: Vec<PathBuf> = entries
-        .map(|entry| entry.expect("an entry").path())
+        .map(|entry| entry.expect("failed to read a directory entry").path())
         .filter(|path| path.extension().is_some_and(|it| it == "scenarios"))
         .collect();
     files.sort();
@@ -20,11 +20,11 @@ fn files() -> Vec<PathBuf> {
 #[test]
 fn controller_writes_match_scenarios() {
     for file in files() {
-        let expected = std::fs::read_to_string(&file).expect("a scenario");
+        let expected = std::fs::read_to_string(&file).expect("failed to read a scenario file");
         let name = file.display();
         let found = scenario::run(&expected).unwrap_or_else(|error| panic!("{name}: {error}"));
         if std::env::var_os("UPDATE").is_some() {
-            std::fs::write(&file, found).expect("writing a scenario");
+            std::fs::write(&file, found).expect("failed to write a scenario file");
         } else {
             assert!(
                 found == expected,
@@ -37,7 +37,7 @@ fn controller_writes_match_scenarios() {
 #[test]
 fn leader_change_after_any_write_converges_to_same_state() {
     for file in files() {
-        let text = std::fs::read_to_string(&file).expect("a scenario");
+        let text = std::fs::read_to_string(&file).expect("failed to read a scenario file");
         let writes =
             scenario::crashes(&text).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
         assert!(writes > 0, "{}: nothing was written", file.display());
@@ -48,7 +48,7 @@ fn leader_change_after_any_write_converges_to_same_state() {
 fn every_controller_has_scenarios() {
     let texts: Vec<String> = files()
         .iter()
-        .map(|file| std::fs::read_to_string(file).expect("a scenario"))
+        .map(|file| std::fs::read_to_string(file).expect("failed to read a scenario file"))
         .collect();
     let named: Vec<&str> = texts
         .iter()

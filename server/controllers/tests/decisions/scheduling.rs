@@ -405,7 +405,7 @@ fn equivalent_pods_spread_like_individual_ones() {
         assert_eq!(
             unschedulable,
             on_each == 10,
-            "the last finds every node full"
+            "only the pod that finds all nodes full may be unschedulable"
         );
     }
 }

@@ -204,8 +204,8 @@ fn pod_condition_reports_pvc_problems() {
     }
     assert!(world.has_event(
         "ProvisioningFailed",
-        "failed to provision volume with StorageClass \"local-path\": \
-         a directory of one node supports only ReadWriteOnce and ReadWriteOncePod"
+        "failed to provision volume with StorageClass \"local-path\": local-path volumes support only \
+         ReadWriteOnce and ReadWriteOncePod"
     ));
 
     // The pod goes where the smallest disk is that does.
@@ -304,7 +304,11 @@ fn assert_safely_attached(world: &World) {
     for pod in world.all(kinds::POD) {
         if at(pod, "/status/podIP").is_string() {
             let node = at(pod, "/spec/nodeName");
-            assert_eq!(attached, [node], "where its pod runs");
+            assert_eq!(
+                attached,
+                [node],
+                "the volume must be attached to the running pod's node"
+            );
         }
     }
 }
@@ -340,7 +344,7 @@ fn volume_follows_pods_and_is_never_detached_in_use() {
             }
             world.settle_with(assert_safely_attached);
             let running = world.get(kinds::POD, "default", &format!("p{round}"));
-            let running = running.expect("it is there");
+            let running = running.expect("the pod must exist");
             assert!(at(running, "/status/podIP").is_string(), "seed {seed}");
             assert_eq!(at(running, "/spec/nodeName"), node, "seed {seed}");
         }

@@ -77,7 +77,7 @@ fn thread_cpu_time() -> Duration {
     let nanos: u64 = text.split(' ').next().unwrap().parse().unwrap();
     assert!(
         nanos > 0,
-        "the kernel does not count: CONFIG_SCHED_INFO is off"
+        "the kernel does not report thread CPU time: CONFIG_SCHED_INFO is disabled"
     );
     Duration::from_nanos(nanos)
 }
@@ -98,7 +98,7 @@ fn measure(workload: &str, pods: usize, spec: Value, bound_pods_per_second: f64)
                 node,
             } = &intent.action
             else {
-                panic!("everything fits: {intent:?}");
+                panic!("every pod must be bound, but got {intent:?}");
             };
             view.assume(&ObjectKey::new(namespace.clone(), name.clone()), uid, node);
             placed += 1;

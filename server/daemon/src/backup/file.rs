@@ -52,7 +52,7 @@ impl Header {
             (Some(magic), Some(json)) if magic.starts_with(MAGIC) => {
                 Ok(serde_json::from_str(&json)?)
             }
-            _ => Err(invalid_data("it is not a backup of trireme".to_owned())),
+            _ => Err(invalid_data("the file is not a Trireme backup".to_owned())),
         }
     }
 }
@@ -123,11 +123,11 @@ impl Backup {
         let read = (&mut file).take(MAX_LINE_BYTES).read_line(&mut line);
         let format = line.trim_end().strip_prefix(MAGIC).map(str::parse::<u32>);
         let (Ok(_), Some(Ok(format))) = (read, format) else {
-            return Err(invalid_data("it is not a backup of trireme".to_owned()));
+            return Err(invalid_data("the file is not a Trireme backup".to_owned()));
         };
         if format != FORMAT {
             return Err(invalid_data(format!(
-                "it is a backup of format {format}, and this release reads format {FORMAT}: take the release that wrote it"
+                "the backup is of format {format}, but this release reads format {FORMAT}: use the release that wrote it"
             )));
         }
         let file_bytes = file.get_ref().metadata()?.len();
@@ -135,8 +135,9 @@ impl Backup {
         file.seek(SeekFrom::Start(line.len() as u64))?;
         line.clear();
         (&mut file).take(MAX_LINE_BYTES).read_line(&mut line)?;
-        let header = serde_json::from_str(&line)
-            .map_err(|error| invalid_data(format!("its header cannot be read: {error}")))?;
+        let header = serde_json::from_str(&line).map_err(|error| {
+            invalid_data(format!("failed to parse the backup's header: {error}"))
+        })?;
         Ok(Backup {
             header,
             file_bytes,
@@ -161,7 +162,7 @@ impl Backup {
 
 fn verify(file: &mut BufReader<File>, file_bytes: u64) -> io::Result<()> {
     let mismatch =
-        || invalid_data("it is cut short, or was changed: its checksum differs".to_owned());
+        || invalid_data("checksum mismatch: the file is truncated or was modified".to_owned());
     let covered = file_bytes.checked_sub(DIGEST_BYTES).ok_or_else(mismatch)?;
     file.seek(SeekFrom::Start(0))?;
     let mut digest = Sha256::new();
@@ -189,7 +190,9 @@ fn read_pair(body: &mut impl Read) -> io::Result<Option<Pair>> {
     };
     match read_field(body)? {
         Some(value) => Ok(Some((key, value))),
-        None => Err(invalid_data("a key has no value".to_owned())),
+        None => Err(invalid_data(
+            "the backup contains a key without a value".to_owned(),
+        )),
     }
 }
 
@@ -251,7 +254,7 @@ mod tests {
         assert_eq!(read.unwrap(), pairs);
         for at in (0..written.len()).step_by(7) {
             std::fs::write(&path, &written[..at]).unwrap();
-            assert!(Backup::open(&path).is_err(), "cut to {at} bytes");
+            assert!(Backup::open(&path).is_err(), "truncated to {at} bytes");
             let mut changed = written.clone();
             changed[at] ^= 1;
             std::fs::write(&path, &changed).unwrap();
@@ -264,8 +267,8 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("backup");
         for (text, expected) in [
-            ("", "not a backup"),
-            ("apiVersion: v1\n", "not a backup"),
+            ("", "not a Trireme backup"),
+            ("apiVersion: v1\n", "not a Trireme backup"),
             ("trireme backup 9\n{}\n", "of format 9"),
         ] {
             std::fs::write(&path, text).unwrap();

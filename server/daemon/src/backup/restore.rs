@@ -31,25 +31,26 @@ pub struct Restore {
 pub fn restore(options: &Restore) -> Result<Header> {
     let Restore { file, data, .. } = options;
     let file_name = file.display();
-    let backup = Backup::open(file).with_context(|| format!("reading {file_name}"))?;
+    let backup = Backup::open(file).with_context(|| format!("failed to read {file_name}"))?;
     let header = backup.header.clone();
     if header.level > MAX_CLUSTER_VERSION {
         bail!(
-            "{file_name} is of a newer release (trireme {}, level {}; this program reads up to level {MAX_CLUSTER_VERSION}): restore it with that",
+            "{file_name} was written by a newer release (trireme {}, cluster version {}; this release supports up \
+             to cluster version {MAX_CLUSTER_VERSION}): restore it with that release",
             header.program,
             header.level
         );
     }
     let given = options.secrets_key.as_ref().map(|path| {
         let text = std::fs::read_to_string(path);
-        text.with_context(|| format!("reading {}", path.display()))
+        text.with_context(|| format!("failed to read {}", path.display()))
     });
     let given = given.transpose()?;
     let key = header.secrets.find(given.as_deref());
     let key = key.with_context(|| file_name.to_string())?;
     if std::fs::read_dir(data).is_ok_and(|mut entries| entries.next().is_some()) {
         bail!(
-            "{} is not empty, and restoring makes a new server: take another --data",
+            "{} is not empty, but restoring creates a new server: use another --data",
             data.display()
         );
     }
@@ -61,7 +62,8 @@ pub fn restore(options: &Restore) -> Result<Header> {
         std::fs::remove_dir_all(staging)?;
     }
     let result = write_data_directory(options, backup, key, staging).and_then(|()| {
-        std::fs::rename(staging, data).with_context(|| format!("making {}", data.display()))
+        std::fs::rename(staging, data)
+            .with_context(|| format!("failed to create {}", data.display()))
     });
     if result.is_err() {
         std::fs::remove_dir_all(staging).ok();
@@ -99,7 +101,7 @@ fn write_data_directory(
         member,
         &mut pairs,
     )
-    .with_context(|| format!("writing {}", directory.store().display()))?;
+    .with_context(|| format!("failed to write {}", directory.store().display()))?;
     if let Some(key) = secrets_key {
         directory.write(root::FILE, &root::text(&key))?;
     }

@@ -69,12 +69,12 @@ impl Schedule {
             }
             delay = match write_backup(&series, &replica, &identity, &root).await {
                 Ok(path) => {
-                    tracing::info!(file = %path.display(), "backup written");
+                    tracing::info!(file = %path.display(), "wrote a scheduled backup");
                     self.interval
                 }
                 Err(error) => {
                     let directory = self.directory.display();
-                    tracing::error!(%error, %directory, "no backup was written; trying again");
+                    tracing::error!(%error, %directory, "failed to write a scheduled backup; retrying");
                     self.interval.min(RETRY_INTERVAL)
                 }
             };

@@ -33,7 +33,7 @@ pub fn send(replica: Arc<Replica>, identity: Identity, root: Root) -> BackupStre
             chunk: Vec::with_capacity(CHUNK_BYTES),
         };
         if let Err(error) = super::write(&replica, &identity, &root, "", &mut out) {
-            tracing::warn!(%error, "a backup was broken off");
+            tracing::warn!(%error, "aborted a backup stream");
             out.sender
                 .try_send(Err(Status::internal(error.to_string())))
                 .ok();
@@ -66,8 +66,11 @@ impl Write for ChunkWriter {
         let sending = self
             .sender
             .send_timeout(Ok(BackupPart { data: data.into() }), SEND_TIMEOUT);
-        self.runtime
-            .block_on(sending)
-            .map_err(|_| io::Error::new(io::ErrorKind::BrokenPipe, "the client took no more of it"))
+        self.runtime.block_on(sending).map_err(|_| {
+            io::Error::new(
+                io::ErrorKind::BrokenPipe,
+                "the client stopped reading the backup",
+            )
+        })
     }
 }

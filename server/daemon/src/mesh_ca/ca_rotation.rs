@@ -95,7 +95,7 @@ mod tests {
         assert_eq!(step(&secret, 0), None);
         assert!(
             step(&secret, 100 * 365).is_some(),
-            "an old one goes unasked"
+            "an old root should be rotated without a request"
         );
         secret["metadata"] = json!({"annotations": {ROTATE_ANNOTATION: "now"}});
 

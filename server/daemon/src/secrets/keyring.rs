@@ -75,8 +75,9 @@ fn stored_keys(
     })?;
     let read = |kv: &KeyValue| -> Result<(StoredKey, Revision), RangeError> {
         let stored_key = serde_json::from_slice(&kv.value);
-        let stored_key =
-            stored_key.map_err(|error| RangeError::Storage(format!("a sealing key: {error}")))?;
+        let stored_key = stored_key.map_err(|error| {
+            RangeError::Storage(format!("failed to parse a stored encryption key: {error}"))
+        })?;
         Ok((stored_key, kv.mod_revision))
     };
     found.kvs.iter().map(read).collect()
@@ -98,8 +99,8 @@ impl Keyring {
         for (stored_key, _) in stored_keys(replica, KEY_RANGE[0], KEY_RANGE[1])? {
             ensure!(
                 keyring.decrypt_key(&stored_key).is_some(),
-                "the store's Secrets are sealed by another key than this directory has in tls/ (its name is {}): put back the \
-                 files that were there when the server last ran",
+                "the store's Secrets are encrypted by another key than the one in this directory's tls/ (named \
+                 {}): restore the files that were there when the server last ran",
                 keyring.root_info.name
             );
         }
@@ -179,11 +180,14 @@ impl Keyring {
             found = stored()?;
         }
         let Some((stored_key, revision)) = found.pop() else {
-            let message = "this server has yet to learn of the key that Secrets are sealed by";
+            let message = "this server has not applied the encryption key for Secrets yet";
             return Err(ProposeError::NoLeader(message.to_owned()));
         };
         let key = self.key(stored_key.number).ok_or_else(|| {
-            permanent_error(format!("sealing key {} does not open", stored_key.number))
+            permanent_error(format!(
+                "failed to decrypt encryption key {}",
+                stored_key.number
+            ))
         })?;
         Ok(Some((key, revision)))
     }
@@ -196,14 +200,14 @@ impl Keyring {
         let failed = |error: ProposeError| Status::unavailable(error.to_string());
         if self.current(&replica).await.map_err(failed)?.is_none() {
             return Err(Status::failed_precondition(format!(
-                "Secrets are not encrypted yet: the servers have agreed on level {}, and encrypt from level {ENCRYPTION_CLUSTER_VERSION} on; \
-                 `trireme status` says what holds them back",
+                "Secrets are not encrypted yet: the cluster version is {}, and encryption requires version \
+                 {ENCRYPTION_CLUSTER_VERSION}; `trireme status` shows what blocks finalizing the upgrade",
                 replica.cluster_version()
             )));
         }
         if self.old_keys(&replica).map_err(unreadable)?.len() >= MAX_OLD_KEYS {
             return Err(Status::failed_precondition(format!(
-                "{MAX_OLD_KEYS} older keys are still needed for what was overwritten a moment ago: try again in some minutes"
+                "{MAX_OLD_KEYS} previous keys are still needed for recently overwritten Secrets: try again in a few minutes"
             )));
         }
         let mut found = stored_keys(&replica, CURRENT_KEY, "").map_err(unreadable)?;
@@ -220,7 +224,9 @@ impl Keyring {
         });
         match replica.propose(Command::Txn(txn)).await.map_err(failed)? {
             Reply::Txn(reply) if reply.succeeded => Ok(()),
-            _ => Err(Status::aborted("somebody else rotates at this moment")),
+            _ => Err(Status::aborted(
+                "another key rotation is in progress; try again",
+            )),
         }
     }
 
@@ -372,7 +378,7 @@ impl Encryption for Keyring {
             .and_then(|encryption_key| encryption_key.decrypt(key, value));
         if decrypted.is_none() {
             let key = String::from_utf8_lossy(key);
-            tracing::error!(%key, number, "a stored value does not open: it is damaged, or its key is gone");
+            tracing::error!(%key, number, "failed to decrypt a stored value: it is corrupt, or its encryption key is missing");
         }
         decrypted.map(Bytes::from)
     }

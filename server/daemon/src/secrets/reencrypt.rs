@@ -40,7 +40,7 @@ impl Keyring {
             if !is_leader {
                 done = None;
             } else if let Err(error) = self.reconcile(&replica, &mut done, &shutdown).await {
-                tracing::warn!(error = format!("{error:#}"), "encrypting Secrets anew");
+                tracing::warn!(error = format!("{error:#}"), "failed to re-encrypt Secrets");
                 delay = RETRY_INTERVAL;
             }
             tokio::select! {
@@ -85,10 +85,7 @@ impl Keyring {
                 ..Txn::default()
             };
             replica.propose(Command::Txn(txn)).await?;
-            tracing::info!(
-                key,
-                "the keys that Secrets were encrypted by before are gone"
-            );
+            tracing::info!(key, "deleted the previous encryption keys");
         }
         Ok(())
     }
@@ -120,12 +117,12 @@ impl Keyring {
             tracing::info!(
                 key,
                 secrets = reencrypted,
-                "Secrets are encrypted by another key"
+                "re-encrypted Secrets with the current key"
             );
         }
         ensure!(
             undecryptable == 0,
-            "{undecryptable} Secrets do not open, and stay as they are: write them again, or delete them"
+            "failed to decrypt {undecryptable} Secrets, which were left unchanged: rewrite or delete them"
         );
         Ok(())
     }

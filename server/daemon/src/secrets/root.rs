@@ -50,7 +50,8 @@ impl Root {
             _ if self.name.is_empty() => return Ok(None),
             Some(given) => given,
             None if self.key.is_empty() => bail!(
-                "it was written without the key of its Secrets (its name is {}): give a file with that as --secrets-key",
+                "the backup was saved without the encryption key for its Secrets (named {}): pass a file with that \
+                 key as --secrets-key",
                 self.name
             ),
             None => self.key.as_str(),
@@ -58,7 +59,7 @@ impl Root {
         let found = parse(key)?;
         ensure!(
             name(&found) == self.name,
-            "its Secrets need the key that is named {}, and this one is {}",
+            "the backup's Secrets need the key named {}, but the given key is {}",
             self.name,
             name(&found)
         );
@@ -76,7 +77,7 @@ pub fn text(root: &KeyMaterial) -> String {
 pub fn parse(text: &str) -> Result<KeyMaterial> {
     let bytes = STANDARD.decode(text.trim()).ok();
     let root = bytes.and_then(|bytes| bytes.try_into().ok());
-    root.context("it is not a key of Secrets: 32 bytes in Base64")
+    root.context("invalid encryption key: expected 32 bytes in base64")
 }
 
 /// Says which key it is, and nothing of it.
@@ -121,7 +122,10 @@ mod tests {
     fn key_file_takes_precedence_over_derived_key() {
         let folder = tempfile::tempdir().unwrap();
         let directory = Directory::open(folder.path()).unwrap();
-        assert!(of(&directory).is_err(), "there is no server");
+        assert!(
+            of(&directory).is_err(),
+            "an empty directory should have no key"
+        );
         let ca = Credential {
             certificate_pem: String::new(),
             key_pem: signing_key_pem().unwrap(),

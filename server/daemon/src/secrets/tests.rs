@@ -111,7 +111,10 @@ async fn no_file_contains_a_plaintext_secret() {
     let (hidden, later, plain) = (needle(), needle(), needle());
     let root = root();
     let replica = replica(folder.path()).await;
-    until("the level is raised", || replica.cluster_version() > 1).await;
+    until("timed out waiting for the upgrade to be finalized", || {
+        replica.cluster_version() > 1
+    })
+    .await;
     let keyring = Keyring::attach(&replica, &root).unwrap();
     let start = replica.revision();
     put(&replica, &secret("a"), &hidden).await;
@@ -145,11 +148,11 @@ async fn no_file_contains_a_plaintext_secret() {
 
     replica.snapshot_now().await.unwrap();
     let snapshot = || replica.status().snapshot_index > 0;
-    until("a snapshot is made", snapshot).await;
+    until("timed out waiting for a snapshot", snapshot).await;
     replica.shutdown().await;
     assert!(
         files_contain(folder.path(), &plain),
-        "files are searched in vain"
+        "the search should find unencrypted values"
     );
     assert!(!files_contain(folder.path(), &hidden) && !files_contain(folder.path(), &later));
 }
@@ -175,7 +178,7 @@ async fn plaintext_secrets_are_encrypted_and_old_keys_deleted() {
             .run_reencryption(replica.clone(), ended.clone()),
     );
     let status = || keyring.encryption_status().unwrap();
-    until("all are sealed", || {
+    until("timed out waiting for all Secrets to be encrypted", || {
         let now = status();
         now.key == 1 && now.outdated == 0
     })
@@ -184,7 +187,11 @@ async fn plaintext_secrets_are_encrypted_and_old_keys_deleted() {
 
     keyring.rotate().await.unwrap();
     assert_eq!(status().old_keys, [1]);
-    until("all are sealed anew", || status().outdated == 0).await;
+    until(
+        "timed out waiting for all Secrets to be re-encrypted",
+        || status().outdated == 0,
+    )
+    .await;
     for n in 0..20 {
         let (text, key_number) = read(&replica, &secret(&format!("s{n}")));
         assert!(text.contains(&format!("\"value {n}\"")), "{text}");
@@ -201,7 +208,7 @@ async fn plaintext_secrets_are_encrypted_and_old_keys_deleted() {
         }
     };
     let gone = tokio::time::timeout(TEST_TIMEOUT, waiting).await;
-    gone.expect("the old key goes");
+    gone.expect("the old key should be deleted");
     ended.cancel();
     keeping.await.unwrap();
 

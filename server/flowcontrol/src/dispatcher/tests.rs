@@ -217,7 +217,9 @@ fn flood_does_not_starve_other_flows() {
                         started.push(ticket);
                     }
                     Admission::Queued(ticket) => own = Some(ticket.number()),
-                    Admission::Rejected { .. } => panic!("seed {seed}: a quiet client is refused"),
+                    Admission::Rejected { .. } => {
+                        panic!("seed {seed}: the quiet client was rejected")
+                    }
                 }
             }
             if let Some((end_us, number)) = running.pop_first() {
@@ -235,7 +237,10 @@ fn flood_does_not_starve_other_flows() {
             }
             let waits = own.is_some_and(|number| !dispatcher.is_executing(Ticket(number)));
             // In one queue for all it would wait for three hundred.
-            assert!(!waits || others < 100, "seed {seed}: {others} came first");
+            assert!(
+                !waits || others < 100,
+                "seed {seed}: {others} requests were served first"
+            );
         }
     }
 }
@@ -257,7 +262,7 @@ fn lent_seats_are_reclaimed_first() {
         assert!(matches!(admission, Admission::Execute(_)), "{admission:?}");
     }
     let Admission::Queued(late) = send(&mut dispatcher, "b", "v", 1, 2) else {
-        panic!("all seats are taken");
+        panic!("expected the request to be queued, because all seats are taken");
     };
     // It has less of its own than the one that has borrowed.
     assert_eq!(dispatcher.finish(started[0], 3), [late]);

@@ -31,7 +31,10 @@ pub fn intents(view: &View) -> impl Iterator<Item = Intent> {
         let points = points.map(to_json).collect::<Value>();
         Intent {
             controller: CONTROLLER,
-            reason: format!("say where Ingress {} is reached", ingress.key),
+            reason: format!(
+                "update the load balancer addresses of Ingress {}",
+                ingress.key
+            ),
             action: Action::Patch {
                 kind: kinds::INGRESS.clone(),
                 namespace: ingress.key.namespace.clone(),

@@ -47,7 +47,7 @@ pub fn findings(mesh: &Mesh) -> Vec<Finding> {
             .iter()
             .chain(object.spec.port_level_mtls.values());
         if !mesh.view().issues_identities() && modes.any(|it| it.mode == MutualTlsMode::Strict) {
-            let message = "Workloads have no identities yet: until they have, those without one are heard, too";
+            let message = "Workload certificates are not being issued yet, so plaintext traffic is still accepted";
             object_findings.add(
                 Concern::Limited,
                 "",
@@ -134,8 +134,8 @@ fn gateways(mesh: &Mesh, found: &mut Vec<Finding>) {
                         "IST0145",
                         "ConflictingGateways",
                         match mixed {
-                            true => format!("Port {} is {other} by the older Gateway {by}; {protocol} is not served there", port.number),
-                            false => format!("Hosts {} on port {} are those of the older Gateway {by}", shared.join(", "), port.number),
+                            true => format!("Port {} is already used for {other} by the older Gateway {by}, so {protocol} is not served on it", port.number),
+                            false => format!("Hosts {} on port {} are already claimed by the older Gateway {by}", shared.join(", "), port.number),
                         },
                     );
                 } else if !shared.is_empty() {
@@ -143,7 +143,7 @@ fn gateways(mesh: &Mesh, found: &mut Vec<Finding>) {
                         Concern::Conflict,
                         "IST0145",
                         "ConflictingGateways",
-                        format!("Hosts {} on port {} are also Gateway {by}'s; VirtualServices of both are put together", shared.join(", "), port.number),
+                        format!("Hosts {} on port {} are also declared by Gateway {by}; the VirtualServices of both Gateways are merged", shared.join(", "), port.number),
                     );
                 }
             }
@@ -166,7 +166,9 @@ fn credentials(
             Concern::Limited,
             "",
             "IdentitiesNotIssued",
-            "TLS mode ISTIO_MUTUAL: the mesh has no authority (Secret istio-system/istio-ca-secret), the server is not opened".to_owned(),
+            "The server is disabled because TLS mode ISTIO_MUTUAL requires the mesh CA (Secret \
+             istio-system/istio-ca-secret), which does not exist"
+                .to_owned(),
         );
     }
     let view = mesh.view();
@@ -232,7 +234,7 @@ fn sidecars(mesh: &Mesh, found: &mut Vec<Finding>) {
                             "IST0110",
                             "ConflictingSidecarWorkloadSelectors",
                             format!(
-                                "Sidecar {other} selects pod {} too; the older of the two holds",
+                                "Sidecar {other} also selects pod {}; the older Sidecar takes precedence",
                                 pod.name
                             ),
                         );
@@ -274,7 +276,7 @@ fn sidecars(mesh: &Mesh, found: &mut Vec<Finding>) {
                 "IST0111",
                 "MultipleSidecarsWithoutWorkloadSelectors",
                 format!(
-                    "Sidecars {} of namespace {namespace} have no selector; the oldest holds",
+                    "Sidecars {} in namespace {namespace} have no workload selector; the oldest takes precedence",
                     names.join(", ")
                 ),
             );
@@ -321,7 +323,7 @@ fn entries(mesh: &Mesh, found: &mut Vec<Finding>) {
                         "IST0177",
                         "ConflictingServiceEntryProtocol",
                         format!(
-                            "Host {host} port {number} is {own} here and {theirs} by {}",
+                            "Host {host} port {number} has protocol {own} here but {theirs} in {}",
                             other.source
                         ),
                     );

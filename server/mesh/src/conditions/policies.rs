@@ -81,7 +81,7 @@ pub fn findings(mesh: &Mesh) -> Vec<Finding> {
                     .iter()
                     .filter(|it| view.registry.for_host(it).is_empty())
                 {
-                    found.missing("service (by its full name)", host);
+                    found.missing("service (fully qualified name)", host);
                 }
                 for name in target
                     .namespaces
@@ -108,7 +108,8 @@ fn targets(mesh: &Mesh, spec: &impl Targeted, mesh_wide_in_root: bool, found: &m
             None => found.missing("Gateway", &target.name),
             Some(it) if it.service.namespace != key.namespace => {
                 let message = format!(
-                    "Has no effect on Gateway {}, whose proxies are those of {}: give it its own, by the class istio",
+                    "Has no effect on Gateway {}, which shares the proxies of {}; use GatewayClass istio to give \
+                     it dedicated proxies",
                     target.name, it.service
                 );
                 found.add(Concern::Limited, "", "SharedGateway", message);
@@ -131,9 +132,9 @@ fn provider(
         .provider(name)
         .and_then(|it| Some((uses_grpc(it)?, it.service()?, ProviderService::of(view, it))));
     let message = match known {
-        None => "is not among the extensionProviders of ConfigMap istio-system/istio, or is of another sort".to_owned(),
-        Some((_, (host, port), None)) => format!("is at {host}:{port}, which no Service or ServiceEntry has"),
-        Some((true, (host, port), Some(callee))) if !callee.supports_grpc() => format!("is at {host}:{port}, a port that must be named grpc or http2"),
+        None => "is not listed in the extensionProviders of ConfigMap istio-system/istio, or has the wrong type".to_owned(),
+        Some((_, (host, port), None)) => format!("refers to {host}:{port}, which no Service or ServiceEntry defines"),
+        Some((true, (host, port), Some(callee))) if !callee.supports_grpc() => format!("refers to {host}:{port}, but that port must be named grpc or http2"),
         Some(_) => return,
     };
     found.add(
@@ -148,8 +149,7 @@ fn authorization_policy(mesh: &Mesh, object: &AuthorizationPolicy, found: &mut F
     let (view, spec) = (mesh.view(), &object.spec);
     targets(mesh, spec, true, found);
     if !view.issues_identities() && authorization::needs_identities(spec) {
-        let message =
-            "Workloads have no identities yet: until they have, nobody is whom this policy names";
+        let message = "Workload certificates are not being issued yet, so no client matches the identities in this policy";
         found.add(
             Concern::Limited,
             "",
@@ -163,7 +163,7 @@ fn authorization_policy(mesh: &Mesh, object: &AuthorizationPolicy, found: &mut F
             view,
             &named.name,
             uses_grpc,
-            "whoever the rules name is refused",
+            "requests that match the rules are denied",
             found,
         );
     }
@@ -193,7 +193,7 @@ fn authorization_policy(mesh: &Mesh, object: &AuthorizationPolicy, found: &mut F
     if needs_tokens
         && !readers.any(|it| own == root || [root, own, ""].contains(&it.namespace.as_str()))
     {
-        let message = "It goes by tokens, and no RequestAuthentication says whose are believed here: nobody has one";
+        let message = "The policy matches on JWTs, but no RequestAuthentication applies, so no request has a validated token";
         found.add(
             Concern::Unresolved,
             "",
@@ -206,7 +206,7 @@ fn authorization_policy(mesh: &Mesh, object: &AuthorizationPolicy, found: &mut F
 fn issuer(view: &View, rule: &JwtRule, found: &mut Findings<'_>) {
     let name = &rule.issuer;
     let error = match jwks::url(rule) {
-        None => "jwks has no key of the types RSA, EC, OKP and oct".to_owned(),
+        None => "jwks contains no key of type RSA, EC, OKP or oct".to_owned(),
         Some(url) => match jwks::fetched(view, &url).filter(|it| !it.error.is_empty()) {
             Some(fetched) => format!("{url}: {}", fetched.error),
             None => return,
@@ -217,14 +217,14 @@ fn issuer(view: &View, rule: &JwtRule, found: &mut Findings<'_>) {
             Concern::Unresolved,
             "",
             "KeysUnknown",
-            format!("Every token of {name:?} is refused: {error}"),
+            format!("All tokens from issuer {name:?} are rejected: {error}"),
         );
     } else if rule.jwks.is_empty() {
         found.add(
             Concern::Limited,
             "",
             "KeysOutdated",
-            format!("The last known keys of {name:?} stay in use: {error}"),
+            format!("Using the last fetched JWKS of issuer {name:?}: {error}"),
         );
     }
 }
@@ -239,15 +239,15 @@ fn telemetry(mesh: &Mesh, object: &Telemetry, found: &mut Findings<'_>) {
         .filter(|it| it.name != BUILT_IN_TRACING)
     {
         let uses_grpc = |it: &Provider| it.opentelemetry.as_ref().map(|it| it.http.is_none());
-        provider(view, &named.name, uses_grpc, "nothing is traced", found);
+        provider(view, &named.name, uses_grpc, "tracing is disabled", found);
     }
     for named in spec.access_logging.iter().flat_map(|it| &it.providers) {
         match access_log::for_provider(&view.mesh, &named.name)
             .map(|it| validate::check_access_log(&it))
         {
-            None => found.missing("provider of logs (envoyFileAccessLog)", &named.name),
+            None => found.missing("access log provider (envoyFileAccessLog)", &named.name),
             Some(Err(message)) => found.rejected(format!(
-                "The log of provider {:?} is left out: {message}",
+                "The access log of provider {:?} is omitted: {message}",
                 named.name
             )),
             Some(Ok(())) => {}
@@ -259,7 +259,10 @@ fn telemetry(mesh: &Mesh, object: &Telemetry, found: &mut Findings<'_>) {
         .flat_map(|it| &it.providers)
         .filter(|it| it.name != BUILT_IN_METRICS)
     {
-        found.missing("provider of metrics (there is prometheus)", &named.name);
+        found.missing(
+            "metrics provider (only prometheus is supported)",
+            &named.name,
+        );
     }
     let older = in_namespace(&view.telemetries, object.namespace())
         .filter(|it| it.creation_order() < object.creation_order());
@@ -272,7 +275,7 @@ fn telemetry(mesh: &Mesh, object: &Telemetry, found: &mut Findings<'_>) {
             "IST0160"
         };
         let message = format!(
-            "The older Telemetry {} is for the same workloads, and holds alone: write both into one",
+            "The older Telemetry {} selects the same workloads and takes precedence; merge the two resources",
             other.name()
         );
         found.add(Concern::Conflict, code, "ConflictingTelemetries", message);
@@ -307,7 +310,7 @@ fn policy(view: &View, object: &Policy, found: &mut Findings<'_>) {
                     .any(|(service, port)| target_matches(it, service, port))
             }) {
                 let message = format!(
-                    "The older Policy {} is for {}, too, and holds alone",
+                    "The older Policy {} also targets {} and takes precedence",
                     other.name(),
                     target.name
                 );
@@ -327,10 +330,11 @@ fn role(view: &View, object: &ServiceRole, found: &mut Findings<'_>) {
             .collect();
         let names = rule.services.join(", ");
         if matched.is_empty() {
-            found.missing("service (of this namespace, by its full name)", &names);
+            found.missing("service (fully qualified, in this namespace)", &names);
         } else if !matched.iter().any(|it| roles::is_enabled(view, it)) {
-            let message =
-                format!("No ClusterRbacConfig turns roles on for {names}: nobody needs this one");
+            let message = format!(
+                "This role has no effect because no ClusterRbacConfig enables RBAC for {names}"
+            );
             found.add(Concern::Limited, "", "RolesOff", message);
         }
     }

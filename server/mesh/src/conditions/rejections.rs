@@ -56,12 +56,12 @@ pub fn findings(mesh: &Mesh) -> Vec<Finding> {
             routes(view, it)
         }),
         rejection_findings(mesh, "Gateway", &view.gateways, |it| {
-            items("servers", &it.spec.servers, "is closed", |it| {
+            items("servers", &it.spec.servers, "is disabled", |it| {
                 tls(it.tls.as_ref())
             })
         }),
         rejection_findings(mesh, "Sidecar", &view.sidecars, |it| {
-            items("ingress", &it.spec.ingress, "is closed", |it| {
+            items("ingress", &it.spec.ingress, "is disabled", |it| {
                 tls(it.tls.as_ref())
             })
         }),
@@ -69,7 +69,7 @@ pub fn findings(mesh: &Mesh) -> Vec<Finding> {
             items(
                 "configPatches",
                 &it.spec.config_patches,
-                "is left out",
+                "is omitted",
                 filters::validate_patch,
             )
         }),
@@ -88,7 +88,7 @@ pub fn findings(mesh: &Mesh) -> Vec<Finding> {
 
 fn routes(view: &View, object: &VirtualService) -> Vec<String> {
     Context::isolated(view, |context| {
-        items("http", &object.spec.http, "is left out", |http| {
+        items("http", &object.spec.http, "is omitted", |http| {
             let matches = http
                 .r#match
                 .iter()
@@ -103,8 +103,8 @@ fn routes(view: &View, object: &VirtualService) -> Vec<String> {
 
 fn rules(view: &View, object: &AuthorizationPolicy) -> Vec<String> {
     let effect = match object.spec.action {
-        AuthorizationAction::Allow | AuthorizationAction::Audit => "is for nobody",
-        AuthorizationAction::Deny | AuthorizationAction::Custom => "is for everybody",
+        AuthorizationAction::Allow | AuthorizationAction::Audit => "matches no requests",
+        AuthorizationAction::Deny | AuthorizationAction::Custom => "matches all requests",
     };
     let rejected = authorization::rbac_policies(view, object, true)
         .into_iter()
@@ -151,7 +151,7 @@ fn clusters(mesh: &Mesh, object: &DestinationRule, found: &mut Findings<'_>) {
         rejected
             .map(|error| {
                 format!(
-                    "Proxies keep what they had for {}, and new ones cannot reach it: {error}",
+                    "Running proxies keep their previous configuration for {}, and new proxies cannot reach it: {error}",
                     service.host
                 )
             })

@@ -78,7 +78,7 @@ fn gateways(mesh: &Mesh, routing: &Routing, found: &mut Findings<'_>) {
                 "IST0132",
                 "VirtualServiceHostNotFoundInGateway",
                 format!(
-                    "Gateway {name} has none of the hosts {}",
+                    "Gateway {name} does not declare the hosts {}",
                     undeclared.join(", ")
                 ),
             );
@@ -153,7 +153,7 @@ fn destination_of(
                 "IST0112",
                 "VirtualServiceDestinationPortSelectorRequired",
                 format!(
-                    "Destination {:?} has several ports ({}): say which, or requests keep the port they came to",
+                    "Destination {:?} has multiple ports ({}); specify one, or requests are sent to the port that they arrived on",
                     destination.host,
                     ports.join(", ")
                 ),
@@ -197,7 +197,7 @@ fn unreachable(routes: &[HttpRoute], found: &mut Findings<'_>) {
                 "IST0130",
                 "VirtualServiceUnreachableRule",
                 format!(
-                    "Route {label} is never reached: route #{before} before it takes every request"
+                    "Route {label} is unreachable: the earlier route #{before} matches all requests"
                 ),
             );
             continue;
@@ -214,7 +214,7 @@ fn unreachable(routes: &[HttpRoute], found: &mut Findings<'_>) {
                     Concern::Shadowed,
                     "IST0131",
                     "VirtualServiceIneffectiveMatch",
-                    format!("Match #{position} of route {label} is never used: route #{before} has the same"),
+                    format!("Match #{position} of route {label} is never used: route #{before} has an identical match"),
                 ),
                 None => seen.push((index, plain)),
             }
@@ -289,7 +289,8 @@ fn host_conflicts(mesh: &Mesh, found: &mut Vec<Finding>) {
                     Concern::Conflict,
                     "IST0109",
                     "ConflictingMeshGatewayVirtualServiceHosts",
-                    format!("VirtualServices {names} have the same host {host} in the mesh; the oldest, {}, has it: put them into one", first.key),
+                    format!("VirtualServices {names} define the same host {host} for the mesh; only the oldest, {}, \
+                         takes effect, so merge them into one", first.key),
                 );
                 if position > 0 {
                     object_findings.add(
@@ -318,7 +319,8 @@ fn host_conflicts(mesh: &Mesh, found: &mut Vec<Finding>) {
                     Concern::Shadowed,
                     "IST0130",
                     "VirtualServiceUnreachableRule",
-                    format!("On gateway {gateway} the route for all requests to {host} is never reached: VirtualService {before} has one, and is older"),
+                    format!("On gateway {gateway}, the catch-all route for {host} is unreachable: the older \
+                         VirtualService {before} also has one"),
                 );
                 found.append(&mut object_findings.found);
             }

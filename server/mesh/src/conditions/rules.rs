@@ -43,7 +43,7 @@ pub fn findings(mesh: &Mesh) -> Vec<Finding> {
                 Concern::Unresolved,
                 "IST0174",
                 "UnknownDestinationRuleHost",
-                format!("No service of the mesh has the host {host}"),
+                format!("Host {host} does not match any service in the mesh"),
             );
         }
         for subset in &object.spec.subsets {
@@ -54,9 +54,9 @@ pub fn findings(mesh: &Mesh) -> Vec<Finding> {
                     "",
                     "SubsetTaken",
                     match *before == key {
-                        true => format!("Subset {} is there twice; the first holds", subset.name),
+                        true => format!("Subset {} is defined more than once; the first definition is used", subset.name),
                         false => format!(
-                            "Subset {} of host {host} is that of the older DestinationRule {before}",
+                            "Subset {} of host {host} is already defined by the older DestinationRule {before}",
                             subset.name
                         ),
                     },
@@ -72,7 +72,7 @@ pub fn findings(mesh: &Mesh) -> Vec<Finding> {
                     "IST0173",
                     "DestinationRuleSubsetNotSelectPods",
                     format!(
-                        "Subset {} selects no pod: requests to it are answered 503 UH",
+                        "Subset {} selects no pods, so requests to it fail with 503 UH",
                         subset.name
                     ),
                 );
@@ -93,7 +93,8 @@ pub fn findings(mesh: &Mesh) -> Vec<Finding> {
                 Concern::Conflict,
                 "",
                 "TrafficPolicyTaken",
-                format!("Host {host} has the traffic policy of the older DestinationRule {first}; only subsets of this one are used"),
+                format!("Host {host} uses the traffic policy of the older DestinationRule {first}; only the subsets of \
+                     this rule are used"),
             );
         }
         rule.push(key);
@@ -143,7 +144,7 @@ fn transport(view: &View, policy: &TrafficPolicy, host: &str, found: &mut Findin
             Concern::Limited,
             "",
             "FieldHasNoEffect",
-            format!("{field} towards {host} has no effect in this version"),
+            format!("{field} for host {host} has no effect in this version"),
         );
     }
     let of_ports = policy
@@ -156,7 +157,8 @@ fn transport(view: &View, policy: &TrafficPolicy, host: &str, found: &mut Findin
                 Concern::Limited,
                 "",
                 "IdentitiesNotIssued",
-                format!("TLS mode ISTIO_MUTUAL towards {host}: the mesh has no authority (Secret istio-system/istio-ca-secret), traffic between sidecars is plain"),
+                format!("Traffic to {host} is plaintext because TLS mode ISTIO_MUTUAL requires the mesh CA (Secret \
+                     istio-system/istio-ca-secret), which does not exist"),
             );
         }
     }

@@ -97,7 +97,11 @@ pub fn plan(mesh: &Mesh, now: Timestamp) -> Plan {
         });
         let intent = |action, event| Intent {
             controller: CONTROLLER,
-            reason: format!("say what is wrong with {} {}", due.kind.kind(), due.key),
+            reason: format!(
+                "update the status conditions of {} {}",
+                due.kind.kind(),
+                due.key
+            ),
             action,
             wave: 0,
             event,

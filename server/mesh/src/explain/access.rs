@@ -127,13 +127,13 @@ impl<'a> AccessCheck<'a> {
                 } = &mut self.request;
                 let checked = jwt::authenticate(rules, head, &mut self.metadata, *now_seconds);
                 let objects = self.issuers();
-                let result = checked
-                    .as_ref()
-                    .map_or_else(ToString::to_string, |_| "none is bad, or missed".to_owned());
+                let result = checked.as_ref().map_or_else(ToString::to_string, |_| {
+                    "no invalid or missing token".to_owned()
+                });
                 explanation.add(self.at("tokens"), result, Some(&objects));
                 checked
                     .err()
-                    .map(|error| format!("{}: {error}, by {objects}", error.status()))
+                    .map(|error| format!("{}: {error}, enforced by {objects}", error.status()))
             }
             _ => None,
         })
@@ -176,9 +176,9 @@ impl<'a> AccessCheck<'a> {
                 );
                 let is_dry = shadow.prefix.contains("dry_run");
                 let result = if is_dry {
-                    "would be refused, but this is a dry run"
+                    "would be denied, but this is a dry run"
                 } else {
-                    "is left to a provider"
+                    "is delegated to an ext_authz provider"
                 };
                 if shadow.denied {
                     let named = shadow.policy.as_deref().and_then(authorization::origin);
@@ -190,7 +190,10 @@ impl<'a> AccessCheck<'a> {
             NetworkAuthzFilter::Authorizer(authorizer) if authorizer.applies_to(&self.metadata) => {
                 explanation.add(
                     "  provider",
-                    format!("{} is asked, and may refuse", authorizer.callee.cluster),
+                    format!(
+                        "{} is called and may deny the request",
+                        authorizer.callee.cluster
+                    ),
                     None,
                 );
             }
@@ -211,16 +214,17 @@ impl<'a> AccessCheck<'a> {
             return None;
         };
         let (reason, objects) = match authorization::origin(&details) {
-            Some((object, _)) if details.contains("istio-ext-authz(") => {
-                ("there is no provider to ask for".to_owned(), object)
-            }
+            Some((object, _)) if details.contains("istio-ext-authz(") => (
+                "the ext_authz provider is unavailable for".to_owned(),
+                object,
+            ),
             Some((object, rule)) => (format!("denied by rules[{rule}] of"), object),
             None if rules.action == AccessAction::Allow => (
-                "allowed by no rule of".to_owned(),
+                "not allowed by any rule of".to_owned(),
                 self.allow_sources(false),
             ),
             None => (
-                "no token can be checked here for".to_owned(),
+                "cannot validate a JWT on a TCP connection, as required by".to_owned(),
                 self.issuers(),
             ),
         };
@@ -228,7 +232,7 @@ impl<'a> AccessCheck<'a> {
         let client = client.map_or("a client without a certificate", |it| it);
         explanation.add(
             self.at("access"),
-            format!("refused to {client}"),
+            format!("denied for {client}"),
             Some(&objects),
         );
         Some(format!(
@@ -247,7 +251,7 @@ impl<'a> AccessCheck<'a> {
         let roles = roles::allowed(view, self.host, self.port, true, shadow);
         let roles = roles.map(|_| {
             format!(
-                "the ServiceRoleBindings of {}, which ClusterRbacConfig default asks for",
+                "the ServiceRoleBindings in namespace {}, required by ClusterRbacConfig default",
                 self.host.namespace
             )
         });

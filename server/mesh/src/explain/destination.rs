@@ -18,28 +18,32 @@ pub fn fault(fault: &FaultPolicy, object: Option<&str>, explanation: &mut Explan
             format!("delays {} of requests by {delay:?}", percent(*share)),
             object,
         ),
-        Some(FaultDelay::Header { .. }) => {
-            explanation.add("fault", "delays as a header asks", object)
-        }
+        Some(FaultDelay::Header { .. }) => explanation.add(
+            "fault",
+            "delays requests as specified by a request header",
+            object,
+        ),
         None => {}
     }
     match &fault.abort {
         Some(FaultAbort::Http { status, share }) => explanation.add(
             "fault",
-            format!("answers {} of requests with {status}", percent(*share)),
+            format!("aborts {} of requests with {status}", percent(*share)),
             object,
         ),
         Some(FaultAbort::Grpc { status, share }) => explanation.add(
             "fault",
             format!(
-                "answers {} of requests with gRPC status {status}",
+                "aborts {} of requests with gRPC status {status}",
                 percent(*share)
             ),
             object,
         ),
-        Some(FaultAbort::Header { .. }) => {
-            explanation.add("fault", "aborts as a header asks", object)
-        }
+        Some(FaultAbort::Header { .. }) => explanation.add(
+            "fault",
+            "aborts requests as specified by a request header",
+            object,
+        ),
         None => {}
     }
 }
@@ -69,10 +73,10 @@ pub fn policies(action: &route::RouteAction, object: Option<&str>, explanation: 
                 .map(u32::to_string)
                 .collect();
             let per_try = retry.per_try_timeout.as_ref();
-            let per_try = per_try.map(|it| format!(", each at most {}", format_duration(it)));
+            let per_try = per_try.map(|it| format!(", per-try timeout {}", format_duration(it)));
             let other_hosts = match retry.retry_host_predicate.is_empty() {
                 true => "",
-                false => ", on hosts not tried before",
+                false => ", avoiding previously tried hosts",
             };
             let codes = match codes.is_empty() {
                 true => String::new(),
@@ -87,7 +91,11 @@ pub fn policies(action: &route::RouteAction, object: Option<&str>, explanation: 
     };
     explanation.add("retries", retries, object);
     for mirror in &action.request_mirror_policies {
-        explanation.add("mirror", format!("copies go to {}", mirror.cluster), object);
+        explanation.add(
+            "mirror",
+            format!("requests are mirrored to {}", mirror.cluster),
+            object,
+        );
     }
     if !action.prefix_rewrite.is_empty() {
         explanation.add(
@@ -141,13 +149,13 @@ pub fn cluster(
         None => format!("cluster {name}"),
     };
     let Some(message) = generated_cluster(mesh, workload, name) else {
-        explanation.add(what, "is not there: 503 NC", None);
+        explanation.add(what, "does not exist: 503 NC", None);
         return;
     };
     let object = metadata::object(message.metadata.as_ref());
     let policy = pb::cluster::LbPolicy::try_from(message.lb_policy);
     let policy = policy.map_or("?", |it| it.as_str_name());
-    explanation.add(what, format!("balanced by {policy}"), object);
+    explanation.add(what, format!("load balancing policy {policy}"), object);
     let limits = message
         .circuit_breakers
         .iter()
@@ -199,7 +207,7 @@ pub fn cluster(
         );
     }
     if message.transport_socket.is_some() {
-        explanation.add("  transport", "TLS is begun by the proxy", object);
+        explanation.add("  transport", "the proxy originates TLS", object);
     }
     explanation.add("  endpoints", endpoints(mesh, workload, &message), None);
 }
@@ -223,10 +231,10 @@ fn assignment(
 
 fn endpoints(mesh: &Mesh, workload: &Workload, message: &pb::Cluster) -> String {
     if message.name == BLACK_HOLE {
-        return "none, on purpose".to_owned();
+        return "none (traffic is blocked)".to_owned();
     }
     let Some(load) = assignment(mesh, workload, message) else {
-        return "the address that the client chose".to_owned();
+        return "the original destination address".to_owned();
     };
     let mut shown = Vec::new();
     for group in &load.endpoints {
@@ -275,15 +283,15 @@ fn address(one: &endpoint::LbEndpoint) -> Option<String> {
 
 pub fn outcome(mesh: &Mesh, workload: &Workload, cluster: &str) -> String {
     if cluster == PASSTHROUGH {
-        return "goes straight out to the address that the client chose".to_owned();
+        return "passed through to the original destination address".to_owned();
     }
     let Some(message) = generated_cluster(mesh, workload, cluster) else {
-        return format!("503: cluster {cluster} is not there (NC)");
+        return format!("503: cluster {cluster} does not exist (NC)");
     };
     match assignment(mesh, workload, &message) {
         Some(load) if load.endpoints.iter().all(|it| it.lb_endpoints.is_empty()) => {
             format!("503: cluster {cluster} has no endpoints (UH)")
         }
-        _ => format!("goes to {cluster}"),
+        _ => format!("routed to {cluster}"),
     }
 }

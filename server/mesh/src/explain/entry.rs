@@ -35,7 +35,7 @@ pub fn find(
             let service = resolve_service(scope, workload, &request.host);
             return match service {
                 Some(service) => Entry::Routes(cluster::name(request.port, "", &service.host)),
-                None => Entry::Unhandled(format!("no service has the name {}", request.host)),
+                None => Entry::Unhandled(format!("no service is named {}", request.host)),
             };
         }
         Role::Sidecar => {}
@@ -45,7 +45,7 @@ pub fn find(
         let reference = crate::reference("Sidecar", &key);
         explanation.add(
             format!("workload {workload_name}"),
-            format!("sees {} hosts", scope.services.len()),
+            format!("has {} hosts in scope", scope.services.len()),
             Some(&reference),
         );
     }
@@ -53,12 +53,16 @@ pub fn find(
     match service {
         Some(service) => explanation.add(
             format!("host {}", request.host),
-            format!("is the service {} at {}", service.host, service.address()),
+            format!(
+                "resolves to service {} at {}",
+                service.host,
+                service.address()
+            ),
             cluster::service_reference(service).as_deref(),
         ),
         None => explanation.add(
             format!("host {}", request.host),
-            "is no service that the workload sees",
+            "is not a service visible to the workload",
             None,
         ),
     }
@@ -77,7 +81,7 @@ pub fn find(
         trireme_xds::unpack::<pb::Listener>(&resource.body).ok()
     });
     let Some(listener) = found else {
-        return Entry::Unhandled("the proxy has no listener for it".to_owned());
+        return Entry::Unhandled("the proxy has no matching listener".to_owned());
     };
     select_chain(&listener, request, explanation)
 }
@@ -93,7 +97,7 @@ pub fn without_proxy(
     let workload_name = format!("{}/{}", workload.namespace, workload.name);
     explanation.add(
         format!("workload {workload_name}"),
-        "has no sidecar: no routes and no rules are in force for what it sends",
+        "has no sidecar, so mesh routes and traffic policies do not apply to its requests",
         None,
     );
     let service = resolve_service(scope, workload, &request.host);
@@ -107,16 +111,23 @@ pub fn without_proxy(
                     .map(|it| it.number.to_string())
                     .collect();
                 let ports = ports.join(", ");
-                explanation.with_outcome(format!("refused: {} has the ports {ports}", service.host))
+                explanation.with_outcome(format!(
+                    "refused: {} only exposes ports {ports}",
+                    service.host
+                ))
             }
-            None => explanation.with_outcome("goes straight to whatever DNS answers"),
+            None => explanation.with_outcome("sent directly to the address that DNS returns"),
         };
     };
     let mut found = crate::endpoint::endpoints(mesh.view(), service, port);
     found.retain(|it| !service.node_local || it.node == workload.node_name);
     explanation.add(
         format!("host {}", request.host),
-        format!("is the service {} at {}", service.host, service.address()),
+        format!(
+            "resolves to service {} at {}",
+            service.host,
+            service.address()
+        ),
         cluster::service_reference(service).as_deref(),
     );
     if let Some(denial) = super::inbound::at_endpoints(
@@ -130,12 +141,12 @@ pub fn without_proxy(
         return explanation.with_outcome(denial);
     }
     match found.len() {
-        0 => explanation.with_outcome("refused: the service has no endpoint that is ready"),
+        0 => explanation.with_outcome("refused: the service has no ready endpoints"),
         1 => explanation.with_outcome(format!(
-            "goes straight to {}:{}",
+            "sent directly to {}:{}",
             found[0].address, found[0].port
         )),
-        many => explanation.with_outcome(format!("goes straight to any of {many} endpoints")),
+        many => explanation.with_outcome(format!("sent directly to one of {many} endpoints")),
     }
 }
 
@@ -180,7 +191,7 @@ fn at_gateway(
         .find(|(_, servers)| servers.iter().any(|it| it.number == request.port));
     let Some(((bind, port), servers)) = on_port else {
         return Entry::Unhandled(format!(
-            "no Gateway of this workload has the port {}",
+            "no Gateway that selects this workload declares port {}",
             request.port
         ));
     };
@@ -197,7 +208,7 @@ fn at_gateway(
     let found = listeners.iter().find(|it| it.name == wanted);
     match found.and_then(|it| trireme_xds::unpack::<pb::Listener>(&it.body).ok()) {
         Some(listener) => select_chain(&listener, request, explanation),
-        None => Entry::Unhandled("nothing is routed there, so the port is closed".to_owned()),
+        None => Entry::Unhandled("the port is closed because no routes are bound to it".to_owned()),
     }
 }
 
@@ -239,7 +250,7 @@ fn select_chain(
         .or(listener.default_filter_chain.as_ref());
     let Some(chain) = chain else {
         return Entry::Unhandled(format!(
-            "listener {} has nothing for it: reset",
+            "connection reset: listener {} has no matching filter chain",
             listener.name
         ));
     };
@@ -259,14 +270,17 @@ fn select_chain(
         };
         explanation.add(
             format!("listener {}", listener.name),
-            format!("takes it as HTTP, routes {routes}"),
+            format!("handled as HTTP with route configuration {routes}"),
             object,
         );
         return Entry::Routes(routes);
     }
     use crate::proto::extensions::filters::network::tcp_proxy::v3 as tcp;
     let Ok(proxy) = trireme_xds::unpack::<tcp::TcpProxy>(any) else {
-        return Entry::Unhandled(format!("listener {} does something else", listener.name));
+        return Entry::Unhandled(format!(
+            "listener {} uses an unrecognized network filter",
+            listener.name
+        ));
     };
     let clusters = match proxy.cluster_specifier {
         Some(tcp::tcp_proxy::ClusterSpecifier::Cluster(name)) => vec![(100, name)],
@@ -279,7 +293,7 @@ fn select_chain(
     };
     explanation.add(
         format!("listener {}", listener.name),
-        "takes it as TCP: nothing of the request is looked at",
+        "handled as TCP; the request is not inspected",
         object,
     );
     Entry::Clusters(clusters)

@@ -52,7 +52,7 @@ pub fn at_cluster(
     else {
         explanation.add(
             "cause",
-            format!("the workload sees no service {host} with the port {number}"),
+            format!("no service {host} with port {number} is visible to the workload"),
             None,
         );
         return None;
@@ -64,7 +64,7 @@ pub fn at_cluster(
     if subset.is_none() && !subset_name.is_empty() {
         explanation.add(
             "cause",
-            format!("no DestinationRule for {host} has a subset {subset_name}"),
+            format!("no DestinationRule for {host} defines subset {subset_name}"),
             object.as_deref(),
         );
         return None;
@@ -72,18 +72,14 @@ pub fn at_cluster(
     if found.is_empty() && service.resolution == crate::service::Resolution::Endpoints {
         let own = cluster::service_reference(service)
             .unwrap_or_else(|| format!("Service {}", service.source));
-        explanation.add(
-            "cause",
-            "the service has no endpoint that is ready",
-            Some(&own),
-        );
+        explanation.add("cause", "the service has no ready endpoints", Some(&own));
         return None;
     }
     found.retain(|it| subset.is_none_or(|subset| selects(&subset.labels, &it.labels)));
     if found.is_empty() && subset.is_some() {
         explanation.add(
             "cause",
-            format!("no endpoint has the labels of the subset {subset_name}"),
+            format!("no endpoint matches the labels of subset {subset_name}"),
             object.as_deref(),
         );
     }
@@ -174,18 +170,18 @@ fn handshake(
         _ if !view.issues_identities() => Ok(false),
         (ClientMtls::Auto, _) => Ok(mtls::accepts_mtls(view, pod, port)),
         (ClientMtls::Always(rule), None) => Err(format!(
-            "503: {rule} asks for mutual TLS, and pod {} has no sidecar there",
+            "503: {rule} requires mTLS, but pod {} has no sidecar on that port",
             pod.name
         )),
         (ClientMtls::Always(rule), Some(Mode::Plain)) => Err(format!(
-            "503: {rule} asks for mutual TLS, and {policy} turns it off"
+            "503: {rule} requires mTLS, but {policy} disables it"
         )),
         (ClientMtls::Always(_), _) => Ok(true),
         (ClientMtls::Disabled(Some(rule)), Some(Mode::Strict)) => Err(format!(
-            "503: {policy} asks for mutual TLS, and {rule} turns it off"
+            "503: {policy} requires mTLS, but {rule} disables it"
         )),
         (ClientMtls::Disabled(None), Some(Mode::Strict)) => Err(format!(
-            "closed: {policy} asks for mutual TLS, and the client has no sidecar"
+            "closed: {policy} requires mTLS, but the client has no sidecar"
         )),
         (ClientMtls::Disabled(_), _) => Ok(false),
     }

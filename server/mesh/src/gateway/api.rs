@@ -75,7 +75,7 @@ impl<'a> ManagedGateway<'a> {
         {
             Some((
                 "InvalidParameters",
-                "parametersRef is not served: change the Gateway's Deployment itself",
+                "parametersRef is not supported; edit the Gateway's Deployment directly instead",
             ))
         } else if spec
             .addresses
@@ -84,22 +84,23 @@ impl<'a> ManagedGateway<'a> {
         {
             Some((
                 "UnsupportedAddress",
-                "An address is an IPAddress, or the Hostname of a Service with gateways behind it",
+                "Each address must be of type IPAddress, or of type Hostname and name a Service that selects gateway proxies",
             ))
         } else if spec.tls.is_some() {
             Some((
                 "Invalid",
-                "spec.tls is not served: Istio's Gateway asks clients for certificates, a DestinationRule shows one",
+                "spec.tls is not supported; use an Istio Gateway to require client certificates, or a \
+                 DestinationRule to present one to backends",
             ))
         } else if !["", "None"].contains(&spec.allowed_listeners.namespaces.from.as_str()) {
             Some((
                 "Invalid",
-                "ListenerSets are not served: write all listeners here",
+                "ListenerSets are not supported; define all listeners in the Gateway",
             ))
         } else if shared_service.is_some() && spec.infrastructure != Default::default() {
             Some((
                 "Invalid",
-                "spec.infrastructure is for a Gateway with proxies of its own, as the class istio gives it",
+                "spec.infrastructure requires a Gateway with dedicated proxies; use GatewayClass istio",
             ))
         } else {
             None
@@ -161,15 +162,18 @@ impl<'a> ManagedGateway<'a> {
         if route_kinds(listener).is_empty() {
             Some((
                 "UnsupportedProtocol",
-                format!("{protocol} is not served; HTTP, HTTPS and TLS are"),
+                format!("Protocol {protocol} is not supported; use HTTP, HTTPS or TLS"),
             ))
         } else if RESERVED_PORTS.contains(&port) {
-            Some(("PortUnavailable", format!("Port {port} is the proxy's own")))
+            Some((
+                "PortUnavailable",
+                format!("Port {port} is reserved by the proxy"),
+            ))
         } else if is_port_missing {
             Some((
                 "PortUnavailable",
                 format!(
-                    "Service {} has no port {port}: add it there, or take the class istio",
+                    "Service {} has no port {port}; add the port to the Service, or use GatewayClass istio",
                     self.service
                 ),
             ))
@@ -180,7 +184,7 @@ impl<'a> ManagedGateway<'a> {
         {
             Some((
                 "UnsupportedValue",
-                "A listener has one certificate here, and no options".to_owned(),
+                "A listener supports only one certificate and no TLS options".to_owned(),
             ))
         } else {
             self.conflict(listener)
@@ -197,7 +201,7 @@ impl<'a> ManagedGateway<'a> {
         });
         same_port.find_map(|other| {
             let message = format!(
-                "Listener {} has {} on the same port",
+                "Listener {} uses {} on the same port",
                 other.name, other.protocol
             );
             match other.protocol == "HTTP" || listener.protocol == "HTTP" {
@@ -235,7 +239,7 @@ impl<'a> ManagedGateway<'a> {
                 Ok(Some(key))
             }
             _ => Err(invalid(format!(
-                "There is no Secret {key} with tls.crt and tls.key in PEM"
+                "Secret {key} does not exist or does not contain PEM-encoded tls.crt and tls.key"
             ))),
         }
     }
@@ -279,7 +283,8 @@ fn resolve_reference(
         false => Err((
             "RefNotPermitted",
             format!(
-                "No ReferenceGrant in {target_namespace} lets a {kind} of {namespace} name {} {key}",
+                "No ReferenceGrant in namespace {target_namespace} allows a {kind} in namespace {namespace} to \
+                 reference {} {key}",
                 named.kind
             ),
         )),

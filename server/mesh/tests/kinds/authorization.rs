@@ -18,7 +18,9 @@ fn chains(policies: &str) -> Vec<FilterChain> {
     let server = workload("sidecar default app=reviews");
     let all = mesh.generate(&server, Kind::Listener, &Subscription::All);
     let own = all.iter().find(|it| it.name == "virtualInbound");
-    match parse::resource(&own.expect("a listener").body).expect("as a proxy reads it") {
+    match parse::resource(&own.expect("virtualInbound should exist").body)
+        .expect("the proxy should accept the listener")
+    {
         Parsed::Listener(listener) => {
             let rest = listener.default_filter_chain.clone();
             listener.filter_chains.iter().cloned().chain(rest).collect()
@@ -50,8 +52,8 @@ fn is_allowed(chains: &[FilterChain], client: &Client, request: &str) -> bool {
         subject: "".into(),
     };
     let head = request.split_once(' ').map(|(method, path)| {
-        let mut head = RequestHead::get("reviews", path).expect("a request");
-        head.method = method.parse().expect("a method");
+        let mut head = RequestHead::get("reviews", path).expect("valid request");
+        head.method = method.parse().expect("valid method");
         head
     });
     let address: IpAddr = client.address.parse().unwrap();

@@ -46,7 +46,7 @@ fn every_option_affects_configuration() {
         let is_covered = all
             .iter()
             .any(|(_, it)| it.eq_ignore_ascii_case(&name.replace('_', "")));
-        assert!(is_covered, "options.yaml lacks {name}");
+        assert!(is_covered, "options.yaml does not cover {name}");
     }
     let others = objects(others).unwrap();
     let generate = |options: &Value| {
@@ -68,7 +68,7 @@ fn every_option_affects_configuration() {
             .remove(name);
         generate(&without) == whole
     });
-    assert!(all.is_empty(), "these make no difference: {all:?}");
+    assert!(all.is_empty(), "these options have no effect: {all:?}");
 }
 
 #[test]

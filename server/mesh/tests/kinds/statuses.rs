@@ -50,7 +50,7 @@ fn reconcile(all: &mut Vec<Value>) {
             }
         }
     }
-    panic!("it does not come to rest");
+    panic!("reconciliation did not converge");
 }
 
 #[test]

@@ -17,7 +17,7 @@ pub fn kind(name: &str) -> &'static kinds::Kind {
     let mut known = Mesh::watched().iter().copied();
     known
         .find(|kind| kind.kind() == name)
-        .unwrap_or_else(|| panic!("no kind {name}"))
+        .unwrap_or_else(|| panic!("unknown kind {name}"))
 }
 
 /// A Gateway with a class is the Gateway API's.
@@ -150,7 +150,7 @@ pub fn slice(service: &Value, pods: &[Value]) -> Option<Value> {
 pub fn apply(mesh: &mut Mesh, object: &Value) -> Invalidation {
     let kind = kind_of(object);
     mesh.update(kind, Change::Upsert(object.clone()))
-        .expect("a whole object")
+        .expect("the object should be well-formed")
 }
 
 pub fn delete(mesh: &mut Mesh, object: &Value) -> Invalidation {

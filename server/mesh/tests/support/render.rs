@@ -22,9 +22,9 @@ use trireme_xds::unpack;
 pub fn render(kind: Kind, resource: &Resource) -> String {
     let body = &resource.body;
     match kind {
-        Kind::Listener => render_listener(&unpack(body).expect("a listener")),
+        Kind::Listener => render_listener(&unpack(body).expect("valid listener")),
         Kind::Route => render_routes(&unpack(body).expect("routes")),
-        Kind::Cluster => render_cluster(&unpack(body).expect("a cluster")),
+        Kind::Cluster => render_cluster(&unpack(body).expect("valid cluster")),
         Kind::Endpoint => render_assignment(&unpack(body).expect("endpoints")),
         Kind::Secret => format!("secret {}\n", resource.name),
     }
@@ -538,7 +538,7 @@ fn render_cluster(it: &cluster::Cluster) -> String {
         out += "  weights of places\n";
     }
     for any in it.typed_extension_protocol_options.values() {
-        let options: upstream::HttpProtocolOptions = unpack(any).expect("HTTP options");
+        let options: upstream::HttpProtocolOptions = unpack(any).expect("valid HTTP options");
         use upstream::http_protocol_options::{
             UpstreamProtocolOptions as Which, explicit_http_config::ProtocolConfig,
         };

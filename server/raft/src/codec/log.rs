@@ -28,8 +28,8 @@ variants!(Payload {
 });
 
 impl Codec for Candidate {
-    fn room(&self) -> usize {
-        self.term.room() + 1 + self.voted_for.room()
+    fn size_hint(&self) -> usize {
+        self.term.size_hint() + 1 + self.voted_for.size_hint()
     }
 
     fn put(&self, out: &mut Vec<u8>) {
@@ -47,8 +47,8 @@ impl Codec for Candidate {
 }
 
 impl Codec for CommittedLeaderId<u64> {
-    fn room(&self) -> usize {
-        self.term.room()
+    fn size_hint(&self) -> usize {
+        self.term.size_hint()
     }
 
     fn put(&self, out: &mut Vec<u8>) {
@@ -61,8 +61,8 @@ impl Codec for CommittedLeaderId<u64> {
 }
 
 impl Codec for Proposal {
-    fn room(&self) -> usize {
-        self.0.room()
+    fn size_hint(&self) -> usize {
+        self.0.size_hint()
     }
 
     fn put(&self, out: &mut Vec<u8>) {
@@ -76,9 +76,11 @@ impl Codec for Proposal {
 
 /// The sets of voters, and then every member by its id.
 impl Codec for Membership {
-    fn room(&self) -> usize {
-        let members = self.nodes().map(|(id, member)| id.room() + member.room());
-        self.get_joint_config().room() + super::MAX_VARINT_BYTES + members.sum::<usize>()
+    fn size_hint(&self) -> usize {
+        let members = self
+            .nodes()
+            .map(|(id, member)| id.size_hint() + member.size_hint());
+        self.get_joint_config().size_hint() + super::MAX_VARINT_BYTES + members.sum::<usize>()
     }
 
     fn put(&self, out: &mut Vec<u8>) {
@@ -101,8 +103,8 @@ impl Codec for Membership {
 }
 
 impl Codec for StoredMembership {
-    fn room(&self) -> usize {
-        self.log_id().room() + self.membership().room()
+    fn size_hint(&self) -> usize {
+        self.log_id().size_hint() + self.membership().size_hint()
     }
 
     fn put(&self, out: &mut Vec<u8>) {
@@ -120,8 +122,8 @@ impl Codec for StoredMembership {
 
 /// Ends with an empty text, which once was the snapshot's name.
 impl Codec for SnapshotMeta {
-    fn room(&self) -> usize {
-        self.last_log_id.room() + self.last_membership.room() + 1
+    fn size_hint(&self) -> usize {
+        self.last_log_id.size_hint() + self.last_membership.size_hint() + 1
     }
 
     fn put(&self, out: &mut Vec<u8>) {

@@ -32,8 +32,8 @@ fields!(RequestVoteResponse {
     last_log_id
 });
 variants!(VoteMessage {
-    0: Vote(ask),
-    1: PreVote(ask),
+    0: Vote(request),
+    1: PreVote(request),
 });
 
 fields!(Append {
@@ -48,9 +48,9 @@ variants!(AppendError {
 });
 
 impl Codec for Transfer {
-    fn room(&self) -> usize {
+    fn size_hint(&self) -> usize {
         let last = self.last_log_id().copied();
-        self.from_leader().room() + self.to_node_id().room() + last.room()
+        self.from_leader().size_hint() + self.to_node_id().size_hint() + last.size_hint()
     }
 
     fn put(&self, out: &mut Vec<u8>) {
@@ -79,8 +79,8 @@ fields!(ProposeMessage { command });
 variants!(ProposeResponse {
     0: Applied { index, reply },
     1: NotLeader { leader },
-    2: DiskFull { reason: why },
-    3: Unknown { reason: why },
+    2: DiskFull { reason },
+    3: Unknown { reason },
 });
 variants!(Reply {
     0: Txn(reply),
@@ -108,7 +108,7 @@ fields!(KeyValue {
 variants!(ReadIndexResponse {
     0: Index(index),
     1: NotLeader { leader },
-    2: Failed { reason: why },
+    2: Failed { reason },
 });
 variants!(ChangeMessage {
     0: AddLearner { id, member },
@@ -119,7 +119,7 @@ variants!(ChangeMessage {
 variants!(ChangeResponse {
     0: Done,
     1: NotLeader { leader },
-    2: Rejected { reason: why },
+    2: Rejected { reason },
     3: TimedOut { after_ms },
-    4: Stopped { reason: why },
+    4: Stopped { reason },
 });

@@ -211,7 +211,7 @@ pub fn read(sample: &str, bytes: &[u8]) -> Vec<u8> {
         response if response.starts_with("propose ") => reencode::<ProposeAnswer>,
         response if response.starts_with("read ") => reencode::<ReadAnswer>,
         response if response.starts_with("change ") => reencode::<ChangeAnswer>,
-        other => panic!("the first release had no {other:?}"),
+        other => panic!("the first release has no message {other:?}"),
     };
     round_trip(bytes)
 }

@@ -27,13 +27,15 @@ impl Lock {
         let database = database.canonicalize()?;
         let mut open = locked(&OPEN);
         if open.contains(&database) {
-            return Err(io::Error::other("this process has it open already"));
+            return Err(io::Error::other(
+                "the store is already open in this process",
+            ));
         }
         let mut options = File::options();
         let file = options.create(true).truncate(false).write(true);
         let file = file.open(database.join("LOCK"))?;
         fcntl_lock(&file, FlockOperation::NonBlockingLockExclusive).map_err(|error| {
-            let message = "another process, perhaps another server, has it open";
+            let message = "the store is locked by another process, possibly another server";
             io::Error::new(error.kind(), message)
         })?;
         open.insert(database.clone());

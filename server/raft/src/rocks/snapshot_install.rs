@@ -291,7 +291,7 @@ fn validate_file_name(file: &str) -> io::Result<&str> {
     if file.is_empty() || file.contains('/') || file.contains('\0') || file.starts_with('.') {
         return Err(io::Error::new(
             io::ErrorKind::InvalidInput,
-            format!("file name {file:?}"),
+            format!("invalid snapshot file name {file:?}"),
         ));
     }
     Ok(file)

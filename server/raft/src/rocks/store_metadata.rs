@@ -69,7 +69,7 @@ impl StoreMetadata {
         let metadata = serde_json::from_slice(&text);
         metadata.map(Some).map_err(|error| {
             invalid_data(format!(
-                "{NAME}, its label, cannot be read ({error}): {DAMAGED}"
+                "failed to parse the store metadata in {NAME} ({error}): {DAMAGED}"
             ))
         })
     }
@@ -84,8 +84,8 @@ impl StoreMetadata {
     pub fn validate(&self, owner: &Owner, database: &Path) -> io::Result<()> {
         if self.level > owner.max_cluster_version {
             return Err(invalid_data(format!(
-                "it was written by a newer release (trireme {}, level {}; this program reads up to level {}): start the \
-                 release that the other servers run",
+                "the store was written by a newer release (trireme {}, cluster version {}; this binary supports up \
+                 to {}): start the release that the other servers run",
                 self.program, self.level, owner.max_cluster_version
             )));
         }
@@ -93,12 +93,12 @@ impl StoreMetadata {
             && theirs != ours
         {
             return Err(invalid_data(format!(
-                "it is of another cluster ({theirs}; this server is of {ours})"
+                "the store belongs to another cluster ({theirs}; this server belongs to {ours})"
             )));
         }
         if self.server != owner.server {
             return Err(invalid_data(format!(
-                "it is the store of another server (id {}; this one is {})",
+                "the store belongs to another server (id {}; this server is {})",
                 self.server, owner.server
             )));
         }
@@ -138,7 +138,7 @@ impl Closed {
                 Err(error) => return Err(error),
             };
             return Err(invalid_data(format!(
-                "db/{name} {actual}, and had {expected} bytes when the store was closed: {DAMAGED}"
+                "db/{name} {actual}, but had {expected} bytes when the store was closed: {DAMAGED}"
             )));
         }
         Ok(())
@@ -146,9 +146,9 @@ impl Closed {
 }
 
 /// What helps where a store is damaged.
-pub const DAMAGED: &str = "the store is damaged; take this server out of the cluster (`trireme member remove`), and let it \
-                           join again with an empty data directory; if no other server has an intact copy, restore \
-                           a backup (`trireme backup restore`) or see `trireme recover --help`";
+pub const DAMAGED: &str = "the store is damaged; remove this server from the cluster (`trireme member remove`) and rejoin it with an \
+     empty data directory; if no other server has an intact copy, restore a backup (`trireme backup restore`) or \
+     see `trireme recover --help`";
 
 /// Name of the manifest in use.
 pub fn current_manifest(database: &Path) -> io::Result<String> {
@@ -162,7 +162,7 @@ pub fn current_manifest(database: &Path) -> io::Result<String> {
     match text.strip_suffix('\n') {
         Some(name) if name.starts_with("MANIFEST-") => Ok(name.to_owned()),
         _ => Err(invalid_data(format!(
-            "db/{CURRENT} is cut short: {DAMAGED}"
+            "db/{CURRENT} is truncated: {DAMAGED}"
         ))),
     }
 }

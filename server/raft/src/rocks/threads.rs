@@ -149,7 +149,7 @@ fn write_until_closed(queue: &Queue, inner: &Inner, mut counter: u64) {
         if let Some(end) = purged.filter(|_| result.is_ok())
             && let Err(error) = inner.delete_purged_files(&end)
         {
-            tracing::warn!(%error, "freeing the disk that the purged log takes");
+            tracing::warn!(%error, "failed to delete the files of the purged Raft log");
         }
     }
 }

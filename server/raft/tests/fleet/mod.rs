@@ -84,7 +84,7 @@ pub async fn until(replica: &Replica, what: &str, condition: impl Fn(&ReplicaSta
         }
     };
     if tokio::time::timeout(TIMEOUT, polling).await.is_err() {
-        panic!("{what}: {:?}", replica.status());
+        panic!("timed out waiting until {what}: {:?}", replica.status());
     }
 }
 
@@ -242,7 +242,7 @@ impl Fleet {
         };
         tokio::time::timeout(TIMEOUT, agreed)
             .await
-            .expect("a leader")
+            .expect("timed out waiting for a leader")
     }
 
     /// All running servers have applied the same index and hold the same state.
@@ -266,7 +266,7 @@ impl Fleet {
         };
         tokio::time::timeout(TIMEOUT, converged)
             .await
-            .expect("equal applied indexes");
+            .expect("timed out waiting for equal applied indexes");
     }
 }
 
@@ -283,7 +283,7 @@ pub async fn closed(store: &std::path::Path) {
         }
     };
     let closed = tokio::time::timeout(TIMEOUT, closing).await;
-    closed.expect("the store is closed");
+    closed.expect("timed out waiting for the store to close");
 }
 
 fn certificates() -> (Arc<rustls::ClientConfig>, Arc<rustls::ServerConfig>) {

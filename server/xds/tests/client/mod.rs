@@ -244,7 +244,7 @@ impl Client {
         let all = self.session.status();
         all.into_iter()
             .find(|one| one.kind == kind)
-            .expect("asked for")
+            .expect("the client should be subscribed to this type")
     }
 
     /// Asks for clusters and listeners.
@@ -320,7 +320,7 @@ impl Client {
             let cluster = text.split(' ').next().unwrap_or_default();
             assert!(
                 clusters.contains_key(cluster),
-                "route {name} leads to {cluster}, which is not among {clusters:?}"
+                "route {name} points to missing cluster {cluster}; the client has {clusters:?}"
             );
         }
     }
@@ -386,7 +386,7 @@ impl Client {
                 })
             }
         };
-        taken.expect("our own requests are valid");
+        taken.expect("the client's request should be valid");
     }
 
     /// Takes everything in; answers what came.
@@ -410,7 +410,7 @@ impl Client {
             if round.is_empty() {
                 return sent;
             }
-            assert!(sent.len() < 100, "it does not end: {sent:?}");
+            assert!(sent.len() < 100, "the exchange did not terminate: {sent:?}");
             for response in round {
                 self.receive(&response, nack(response.kind));
                 sent.push(response);

@@ -11,7 +11,7 @@ use trireme_model::volumes::{CLAIM_PROTECTION, VOLUME_PROTECTION};
 use super::{Id, Rejection, World};
 
 fn quota(stored: &Value) -> Quota {
-    Quota::read(stored.clone()).expect("the API stores what parses")
+    Quota::read(stored.clone()).expect("objects stored by the API should parse")
 }
 
 impl World {
@@ -57,12 +57,15 @@ impl World {
             let mut used = read(status.used.as_ref());
             for (name, amount) in &requested {
                 let Some(current) = used.get_mut(name) else {
-                    let reason = format!("nobody has counted {name} of quota {} yet", id.1.name);
+                    let reason = format!(
+                        "usage of {name} in quota {} has not been calculated yet",
+                        id.1.name
+                    );
                     return Err(Rejection::Forbidden(reason));
                 };
                 *current = current.add(*amount);
                 if *current > hard[name] {
-                    let reason = format!("quota {} leaves no more {name}", id.1.name);
+                    let reason = format!("exceeded quota {} for {name}", id.1.name);
                     return Err(Rejection::Forbidden(reason));
                 }
             }
@@ -91,7 +94,7 @@ impl World {
             let of_kind = self.all(kind).into_iter();
             for object in of_kind.filter(|it| meta::namespace(it) == meta::namespace(stored)) {
                 Subject::read(kind, object, |subject| tally.add(kind, subject, self.now))
-                    .expect("the API stores what parses");
+                    .expect("objects stored by the API should parse");
             }
         }
         stored["status"]["used"] = json!(write(&tally.used()));

@@ -59,7 +59,10 @@ fn consume_disruption(budget: &mut Value, pod: &str, at: &str) -> Result<(), Rej
     let counted = budget["status"]["observedGeneration"].as_i64() >= Some(meta::generation(budget));
     let allowed = budget["status"]["disruptionsAllowed"].as_i64().unwrap_or(0);
     if !counted || allowed <= 0 {
-        let reason = format!("budget {} lets no pod go", meta::name(budget));
+        let reason = format!(
+            "disruption budget {} allows no disruptions",
+            meta::name(budget)
+        );
         return Err(Rejection::Forbidden(reason));
     }
     budget["status"]["disruptionsAllowed"] = json!(allowed - 1);

@@ -264,7 +264,7 @@ impl World {
             Step::Start => self.start(key),
             Step::ConfirmDeletion => {
                 let confirmed = self.delete(kinds::POD, key, Some(0), "Background");
-                confirmed.expect("the pod was there a moment ago");
+                confirmed.expect("the pod should still exist");
             }
             Step::ReportReady => {
                 let mut pod = self.objects[&id].clone();

@@ -119,5 +119,5 @@ async fn exercise_controller(client: Client) -> Result<()> {
 async fn main() -> Result<()> {
     let using = exercise_controller(Client::try_default().await?);
     let in_time = tokio::time::timeout(TIMEOUT, using).await;
-    in_time.context("something was not reconciled")?
+    in_time.context("timed out waiting for reconciliation")?
 }

@@ -31,7 +31,7 @@ pub fn allow_connections(watchers: u16) -> anyhow::Result<()> {
     let wanted = u64::from(watchers) + OTHER_FILES;
     ensure!(
         wanted <= hard,
-        "{watchers} watchers need {wanted} open files, of which {hard} are allowed: see `ulimit -Hn`"
+        "{watchers} watchers need {wanted} open files, but the hard limit is {hard}; raise it with `ulimit -Hn`"
     );
     setrlimit(Resource::RLIMIT_NOFILE, soft.max(wanted), hard)?;
     Ok(())
@@ -70,7 +70,10 @@ pub async fn measure(
         let write = writer.create(WATCHED, &name);
         let all = async {
             for _ in 0..watchers {
-                let at: Instant = arrivals_rx.recv().await.context("the watchers are gone")?;
+                let at: Instant = arrivals_rx
+                    .recv()
+                    .await
+                    .context("all watchers have exited")?;
                 times.push(at - begin);
             }
             anyhow::Ok(())
@@ -78,11 +81,11 @@ pub async fn measure(
         let done = async { tokio::try_join!(write, all) };
         tokio::select! {
             done = tokio::time::timeout(DELIVERY_TIMEOUT, done) => {
-                done.with_context(|| format!("{name} does not come to all watchers"))??;
+                done.with_context(|| format!("timed out waiting for {name} to reach all watchers"))??;
             }
             Some(ended) = tasks.join_next() => {
                 ended??;
-                bail!("a watch ended");
+                bail!("a watch closed unexpectedly");
             }
         }
     }

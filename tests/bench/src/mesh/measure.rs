@@ -35,7 +35,11 @@ impl Memory {
         for caller in &mut member.callers {
             for _ in 0..CALLS {
                 let response = caller.call().await?;
-                ensure!(response.status == 200, "status {}", response.status);
+                ensure!(
+                    response.status == 200,
+                    "unexpected status {}",
+                    response.status
+                );
             }
         }
         Ok(Memory {
@@ -63,7 +67,8 @@ impl fmt::Display for RouteChanges {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             out,
-            "a route's change is in force after p50 {:.1?}, p99 {:.1?}, at most {:.1?} (written after p50 {:.1?}, p99 {:.1?}; at the last proxy after p50 {:.1?}; {} changes; CPU of servers {:.1?}, proxies {:.1?}, asking {:.1?})",
+            "route propagation: p50 {:.1?}, p99 {:.1?}, max {:.1?} (write: p50 {:.1?}, p99 {:.1?}; slowest proxy: \
+             p50 {:.1?}; {} changes; CPU: servers {:.1?}, proxies {:.1?}, polling {:.1?})",
             percentile(&self.each, 50),
             percentile(&self.each, 99),
             percentile(&self.each, 100),
@@ -173,14 +178,24 @@ async fn poll_until_applied(
     let mut next = first;
     loop {
         tokio::time::sleep_until(next.into()).await;
-        let response = caller.call().await.context("asking a proxy")?;
+        let response = caller
+            .call()
+            .await
+            .context("failed to send a request through the proxy")?;
         let time = begin.elapsed();
-        ensure!(response.status == 200, "status {}", response.status);
+        ensure!(
+            response.status == 200,
+            "unexpected status {}",
+            response.status
+        );
         if response.generation == Some(generation) {
             return Ok((at, caller, time));
         }
         if time > TIMEOUT {
-            bail!("proxy {at} still has generation {:?}", response.generation);
+            bail!(
+                "timed out: proxy {at} still serves generation {:?}",
+                response.generation
+            );
         }
         next = (next + POLL_INTERVAL).max(Instant::now());
     }
@@ -201,7 +216,8 @@ impl fmt::Display for EndpointCost {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             out,
-            "at {} services one endpoint's change costs the servers {:.0} us where all proxies are told, {:.0} us where one is; they use {:.1} % of a core at rest",
+            "at {} services, an endpoint change costs the servers {:.0} us when pushed to all proxies and {:.0} us \
+             when pushed to one; idle usage is {:.1} % of a core",
             self.services,
             self.called_us,
             self.uncalled_us,

@@ -178,7 +178,7 @@ impl Objects {
     fn created(&mut self, (number, service): (usize, Value)) -> anyhow::Result<()> {
         if number < CALLED {
             let address = service["spec"]["clusterIP"].as_str();
-            let address = address.context("a service without an address")?.to_owned();
+            let address = address.context("Service has no cluster IP")?.to_owned();
             self.called
                 .resize(self.called.len().max(number + 1), String::new());
             self.called[number] = address;
@@ -231,7 +231,7 @@ impl Objects {
                 .patch(kind, NAMESPACE, "s0", "", PatchType::Merge, &patch);
             match patching.await {
                 Err(error) if is_retryable(&error) && Instant::now() < deadline => {
-                    eprintln!("bench: {error}; writing it again");
+                    eprintln!("bench: {error}; retrying the write");
                 }
                 done => return done.map(drop).map_err(Into::into),
             }

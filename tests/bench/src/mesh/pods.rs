@@ -62,7 +62,7 @@ impl Pods {
         let directory = directory.join("pods");
         fs::create_dir(&directory)?;
         // The proxies' user, as in a pod, must get at its program and files.
-        let parent = directory.parent().context("a directory has a parent")?;
+        let parent = directory.parent().context("directory has no parent")?;
         fs::set_permissions(parent, fs::Permissions::from_mode(0o755))?;
         let own = directory.join("trireme-proxy");
         fs::copy(program, &own)?;
@@ -138,7 +138,10 @@ impl Member {
                 };
                 self.process.check()?;
                 if Instant::now() > deadline {
-                    bail!("{} does not serve: {error}", self.name);
+                    bail!(
+                        "timed out waiting for {} to serve requests: {error}",
+                        self.name
+                    );
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
@@ -171,7 +174,9 @@ pub async fn token(plane: &ControlPlane, namespace: &str, account: &str) -> anyh
                 let token = response
                     .pointer("/status/token")
                     .and_then(|token| token.as_str());
-                return Ok(token.context("the API answered no token")?.to_owned());
+                return Ok(token
+                    .context("TokenRequest response has no token")?
+                    .to_owned());
             }
             // A controller makes it with the namespace.
             Err(error) if error.is_not_found() && Instant::now() < deadline => {

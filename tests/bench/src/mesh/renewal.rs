@@ -57,7 +57,7 @@ impl Renewals {
     pub fn check(&self) -> anyhow::Result<()> {
         ensure!(
             self.servers <= LIMIT,
-            "{REFERENCE_WORKLOADS} renewals cost the servers {:.2?}, more than {LIMIT:?}",
+            "{REFERENCE_WORKLOADS} renewals took {:.2?} of server CPU, above the limit of {LIMIT:?}",
             self.servers
         );
         Ok(())
@@ -112,7 +112,7 @@ async fn renewals(
         tokio::task::spawn_local(xds::run(shared, Rc::new(System), options));
     }
     until_new_keys(&all, vec![None; all.len()]).await?;
-    eprintln!("bench: {count} workloads of {namespace} have certificates");
+    eprintln!("bench: {count} workloads in {namespace} received certificates");
     let begin = Instant::now();
     let before = (plane.cpu_nanos()?, process::own_cpu_nanos()?);
     until_new_keys(&all, all.iter().map(Workload::key).collect()).await?;
@@ -133,7 +133,7 @@ async fn renewals(
         };
         ensure!(
             certificate.as_ref().is_some_and(is_right),
-            "{} has the certificate {certificate:?}",
+            "{} has an unexpected certificate: {certificate:?}",
             workload.identity
         );
     }
@@ -152,7 +152,7 @@ async fn until_new_keys(all: &[Workload], previous: Vec<Option<Arc<[u8]>>>) -> a
         };
         ensure!(
             Instant::now() < deadline,
-            "{} workloads get no new certificate, such as {}",
+            "timed out waiting for {} workloads to renew their certificates, including {}",
             waiting.len(),
             first.identity
         );

@@ -36,7 +36,7 @@ fn mib(bytes: u64) -> f64 {
 }
 
 fn verdict_label(it: bool) -> &'static str {
-    if it { "holds" } else { "MISSED" }
+    if it { "ok" } else { "EXCEEDED" }
 }
 
 fn milliseconds(time: Duration) -> f64 {
@@ -69,8 +69,8 @@ fn print_renewals(report: &renewal::Report) {
         format!("1,000 certificates renewed, {} services", report.services)
     );
     for (name, renewals) in [
-        ("told of 5 services (Sidecar)", &report.narrow),
-        ("told of all", &report.wide),
+        ("scoped to 5 services (Sidecar)", &report.narrow),
+        ("unscoped", &report.wide),
     ] {
         let verdict = verdict_label(renewals.check().is_ok());
         let limit = format!("servers {} s: {verdict}", renewal::LIMIT.as_secs());
@@ -85,17 +85,18 @@ fn print_renewals(report: &renewal::Report) {
 
 fn print_configuration(report: &Report) {
     println!(
-        "{} services of 10 endpoints, {} servers (processes, fsync), {} proxies (processes in pods' network namespaces, xDS over TLS), on this machine's {} cores together; {} requests were served",
+        "{} services with 10 endpoints each, {} servers (processes, fsync), {} proxies (processes in pod network \
+         namespaces, xDS over TLS), sharing {} cores; {} requests served",
         report.services,
         report.servers,
         report.proxies,
         std::thread::available_parallelism().map_or(0, usize::from),
         report.served,
     );
-    println!("\nproxy's memory                              RSS MiB  PSS MiB  limit");
+    println!("\nproxy memory                                RSS MiB  PSS MiB  limit");
     let names = [
-        "told of 5 services (Sidecar), calls 5",
-        "told of all, calls 5",
+        "scoped to 5 services (Sidecar), calls 5",
+        "unscoped, calls 5",
     ];
     for (at, memory) in report.memory.iter().enumerate() {
         let limit = if at == 0 {
@@ -115,15 +116,20 @@ fn print_configuration(report: &Report) {
     }
     println!(
         "{:<42} {:>8.1}        -  -",
-        "the same, the most of any after all changes",
+        "scoped, maximum after all changes",
         mib(report.memory_after_bytes)
     );
     println!(
-        "\nVirtualService written → met by a request   p50 ms   p99 ms   max ms  write ms  last proxy ms  CPU ms of servers  of proxies  of asking  changes  limit"
+        "\nVirtualService write → seen by a request    p50 ms   p99 ms   max ms  write ms  last proxy ms  CPU ms \
+         of servers  of proxies   of polls  changes  limit"
     );
     for (name, changes, limited) in [
-        ("proxies told of 5 services (Sidecar)", &report.narrow, true),
-        ("proxies told of all", &report.wide, false),
+        (
+            "proxies scoped to 5 services (Sidecar)",
+            &report.narrow,
+            true,
+        ),
+        ("unscoped proxies", &report.wide, false),
     ] {
         let p99 = percentile(&changes.each, 99);
         let limit = if limited {
@@ -145,7 +151,8 @@ fn print_configuration(report: &Report) {
         );
     }
     println!(
-        "\none endpoint's change, CPU of all servers   all proxies told us  ratio  one proxy told us  ratio  at rest %"
+        "\nendpoint change, CPU of all servers          pushed to all (us)  ratio pushed to one (us)  ratio     \
+         idle %"
     );
     for cost in &report.costs {
         let first = &report.costs[0];

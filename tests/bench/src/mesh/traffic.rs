@@ -43,7 +43,8 @@ impl Upstream {
 }
 
 async fn accept(listener: std::net::TcpListener, served: Arc<AtomicU64>) {
-    let listener = tokio::net::TcpListener::from_std(listener).expect("inside a runtime");
+    let listener =
+        tokio::net::TcpListener::from_std(listener).expect("called inside a Tokio runtime");
     loop {
         let Ok((stream, _)) = listener.accept().await else {
             continue;
@@ -115,7 +116,8 @@ impl Caller {
             stream.set_nodelay(true)?;
             Ok(stream)
         })?;
-        let stream = tokio::net::TcpStream::from_std(stream.context("connecting to a service")?)?;
+        let stream =
+            tokio::net::TcpStream::from_std(stream.context("failed to connect to the Service")?)?;
         let (sender, connection) =
             hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
         tokio::spawn(connection);

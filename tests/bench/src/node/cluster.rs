@@ -43,7 +43,9 @@ impl Drop for ClusterGuard {
         let down = trireme(&self.program, "down", &self.data).status();
         if !down.is_ok_and(|status| status.success()) {
             let data = self.data.display();
-            eprintln!("bench: `trireme down --data {data}` removes what is left of the cluster");
+            eprintln!(
+                "bench: failed to stop the cluster; run `trireme down --data {data}` to clean up"
+            );
         }
     }
 }
@@ -69,17 +71,21 @@ impl Cluster {
         command.args(["--no-sample", "--nodes", "1"]);
         command.args(["--servers", &servers.to_string()]);
         let status = tokio::process::Command::from(command).status().await?;
-        ensure!(status.success(), "trireme up: {status}");
+        ensure!(status.success(), "trireme up failed: {status}");
 
         let file = up.data.join("up.json");
         let state: Value = serde_json::from_slice(&std::fs::read(file)?)?;
-        let machines = state["machines"].as_array().context("no machines")?;
+        let machines = state["machines"]
+            .as_array()
+            .context("up.json lists no machines")?;
         let of_role = |role: &'static str| machines.iter().filter(move |it| it["role"] == role);
         let servers =
             of_role("server").map(|it| anyhow::Ok(format!("{}:{API_PORT}", text(it, "address")?)));
         let servers = servers.collect::<anyhow::Result<Vec<String>>>()?;
-        let node = of_role("node").next().context("no node")?;
-        let agent = node["process"]["pid"].as_u64().context("no agent")?;
+        let node = of_role("node").next().context("up.json lists no node")?;
+        let agent = node["process"]["pid"]
+            .as_u64()
+            .context("up.json has no PID for the node agent")?;
         Ok(Cluster {
             client: control_plane::client(&up.data.join("kubeconfig"), servers)?,
             node: Node {
@@ -94,5 +100,5 @@ impl Cluster {
 
 fn text<'a>(machine: &'a Value, field: &str) -> anyhow::Result<&'a str> {
     let found = machine[field].as_str();
-    found.with_context(|| format!("a machine without {field}: {machine}"))
+    found.with_context(|| format!("machine has no {field} field: {machine}"))
 }

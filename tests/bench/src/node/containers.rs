@@ -35,7 +35,7 @@ impl Drop for Fixture {
     fn drop(&mut self) {
         self.cgroup.kill();
         if let Err(error) = self.cgroup.remove() {
-            eprintln!("bench: a control group is left: {error}");
+            eprintln!("bench: failed to remove the cgroup: {error}");
         }
     }
 }
@@ -49,7 +49,7 @@ pub async fn measure(rounds: u32) -> anyhow::Result<Vec<Metric>> {
         match fixture.start_by(peer, 0, config.clone()) {
             Ok(_) => peers.push((peer, Vec::new())),
             // Crun takes no machine with both versions of control groups.
-            Err(error) => eprintln!("bench: without {peer}, which does not run here: {error}"),
+            Err(error) => eprintln!("bench: skipping {peer}, which fails on this host: {error}"),
         }
     }
     let mut ours = Vec::new();
@@ -137,7 +137,7 @@ impl Fixture {
         // Its control group is named by the mounts that show it, too.
         let ours = config["linux"]["cgroupsPath"].as_str();
         let (ours, its) = (
-            ours.context("no cgroupsPath")?,
+            ours.context("OCI configuration has no cgroupsPath")?,
             format!("{}/{id}", self.cgroup.path()),
         );
         std::fs::write(

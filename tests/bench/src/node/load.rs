@@ -61,10 +61,13 @@ pub async fn request(to: SocketAddr) -> anyhow::Result<Duration> {
         stream.read_to_end(&mut response).await?;
         let response = String::from_utf8_lossy(&response);
         let first = response.lines().next().unwrap_or("nothing");
-        ensure!(first.starts_with("HTTP/1.1 200 "), "the answer is {first}");
+        ensure!(
+            first.starts_with("HTTP/1.1 200 "),
+            "unexpected response: {first}"
+        );
         anyhow::Ok(begin.elapsed())
     };
     tokio::time::timeout(REQUEST_TIMEOUT, exchange)
         .await
-        .with_context(|| format!("no answer within {REQUEST_TIMEOUT:?}"))?
+        .with_context(|| format!("no response within {REQUEST_TIMEOUT:?}"))?
 }

@@ -24,12 +24,12 @@ const WINDOW: Duration = Duration::from_secs(1);
 const MEMORY_RELEASE_DELAY: Duration = Duration::from_secs(60);
 
 pub async fn measure(node: &Node, pods: u32) -> anyhow::Result<Vec<Metric>> {
-    with_timeout("an agent at rest", wait_until_idle(node.agent)).await?;
+    with_timeout("the agent to become idle", wait_until_idle(node.agent)).await?;
     tokio::time::sleep(MEMORY_RELEASE_DELAY).await;
     let shims = shims(&node.data)?;
     ensure!(
         shims.len() >= usize::try_from(pods)?,
-        "{} shims for {pods} pods",
+        "found only {} shims for {pods} pods",
         shims.len()
     );
     let mut resident = Vec::new();

@@ -46,7 +46,9 @@ fn pod(name: &str) -> Value {
 fn is_running(pod: &Value) -> anyhow::Result<bool> {
     match pod["status"]["phase"].as_str() {
         Some("Running") => Ok(true),
-        Some("Failed" | "Succeeded") => bail!("{} ended: {}", meta::name(pod), pod["status"]),
+        Some("Failed" | "Succeeded") => {
+            bail!("pod {} terminated: {}", meta::name(pod), pod["status"])
+        }
         _ => Ok(false),
     }
 }
@@ -68,7 +70,7 @@ impl Pods {
 
     async fn changed(&mut self) -> anyhow::Result<Change> {
         let change = self.changes.recv().await;
-        change.context("the watch of pods ended")
+        change.context("the pod watch closed")
     }
 
     /// When a pod was written, when it had a node, and when it ran.
@@ -107,7 +109,7 @@ impl Pods {
         // One beforehand that is not counted: it makes what later ones share.
         for number in 0..=count {
             let name = format!("one-{number}");
-            let steps = with_timeout("a pod that runs", self.start(&name)).await?;
+            let steps = with_timeout("the pod to be running", self.start(&name)).await?;
             if number > 0 {
                 for (list, time) in times.iter_mut().zip(steps) {
                     list.push(time);
@@ -165,7 +167,7 @@ impl Pods {
             anyhow::Ok(begin.elapsed())
         };
         let both = async { tokio::try_join!(written, running) };
-        let ((), took) = with_timeout("pods that all run", both).await?;
+        let ((), took) = with_timeout("all pods to be running", both).await?;
         self.running.extend(names);
         let what = format!("{count} pods created at once -> all running");
         Ok(Metric::time(what, took).at_most(AT_ONCE_LIMIT_MS))
@@ -187,6 +189,6 @@ impl Pods {
             }
             anyhow::Ok(())
         };
-        with_timeout("pods that are gone", gone).await
+        with_timeout("the pods to be deleted", gone).await
     }
 }

@@ -61,10 +61,10 @@ pub async fn measure(cluster: &Cluster, replicas: u32, rate: u32) -> anyhow::Res
         .await?;
     let service = client.create(kinds::SERVICE, NAMESPACE, &service).await?;
     let port = service["spec"]["ports"][0]["nodePort"].as_u64();
-    let port = u16::try_from(port.context("a service without a node port")?)?;
+    let port = u16::try_from(port.context("Service has no node port")?)?;
     let address = SocketAddr::from((cluster.node.address, port));
-    with_timeout("the first pods", wait_for_rollout(client, replicas)).await?;
-    with_timeout("the first answer", wait_for_response(address)).await?;
+    with_timeout("the initial rollout", wait_for_rollout(client, replicas)).await?;
+    with_timeout("the first response", wait_for_response(address)).await?;
 
     let end = CancellationToken::new();
     let load = tokio::spawn(load::run(address, rate, end.clone()));
@@ -76,10 +76,10 @@ pub async fn measure(cluster: &Cluster, replicas: u32, rate: u32) -> anyhow::Res
     client
         .patch(kinds::DEPLOYMENT, NAMESPACE, NAME, "", kind, &change)
         .await?;
-    with_timeout("the update", wait_for_rollout(client, replicas)).await?;
+    with_timeout("the rolling update", wait_for_rollout(client, replicas)).await?;
     let took = begin.elapsed();
     with_timeout(
-        "the end of the old pods",
+        "the old pods to be deleted",
         wait_for_old_pods_deleted(client, replicas),
     )
     .await?;
@@ -135,7 +135,7 @@ async fn wait_for_rollout(client: &Client, replicas: u32) -> anyhow::Result<()> 
             return Ok(());
         }
     }
-    bail!("the watch of {NAME} ended");
+    bail!("the watch on {NAME} closed");
 }
 
 /// Waits until there are no pods but the wanted ones.

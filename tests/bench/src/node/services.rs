@@ -71,7 +71,7 @@ async fn create(
 ) -> anyhow::Result<Value> {
     let created = client.create(kinds::SERVICE, NAMESPACE, service).await?;
     let name = created["metadata"]["name"].as_str();
-    let slice = slice(name.context("a service without a name")?, addresses, port);
+    let slice = slice(name.context("Service has no name")?, addresses, port);
     let kind = kinds::ENDPOINT_SLICE;
     client.create(kind, NAMESPACE, &slice).await?;
     Ok(created)
@@ -104,7 +104,7 @@ async fn create_background_services(client: &Client, count: u32) -> anyhow::Resu
 async fn serve_port(listener: TcpListener, port: u16) {
     while let Ok((mut stream, _)) = listener.accept().await {
         if let Err(error) = stream.write_u16(port).await {
-            eprintln!("bench: a connection ended early: {error}");
+            eprintln!("bench: connection closed early: {error}");
         }
     }
 }
@@ -121,7 +121,7 @@ fn source_address(node: Ipv4Addr) -> anyhow::Result<Ipv4Addr> {
     socket.connect((node, 9))?;
     match socket.local_addr()? {
         SocketAddr::V4(own) => Ok(*own.ip()),
-        SocketAddr::V6(own) => bail!("{node} is reached from {own}"),
+        SocketAddr::V6(own) => bail!("expected an IPv4 source address for {node}, got {own}"),
     }
 }
 
@@ -158,7 +158,7 @@ pub async fn measure(
         json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE}});
     client.create(kinds::NAMESPACE, "", &namespace).await?;
     with_timeout(
-        "the services",
+        "the Services to be created",
         create_background_services(client, services - 1),
     )
     .await?;
@@ -175,7 +175,7 @@ pub async fn measure(
     }
     let created = create(client, &service(CHANGED, "NodePort"), &[own], endpoints[0]).await?;
     let port = created["spec"]["ports"][0]["nodePort"].as_u64();
-    let port = u16::try_from(port.context("a service without a node port")?)?;
+    let port = u16::try_from(port.context("Service has no node port")?)?;
     let address = SocketAddr::from((cluster.node.address, port));
     let first = async {
         while probe(address).await.is_err() {
@@ -189,7 +189,7 @@ pub async fn measure(
     for number in 1..=changes {
         let port = endpoints[usize::from(number % 2 == 1)];
         let changing = change(client, address, port);
-        let steps = with_timeout("an endpoint's change in force", changing).await?;
+        let steps = with_timeout("the endpoint change to be applied", changing).await?;
         for (list, time) in times.iter_mut().zip(steps) {
             list.push(time);
         }

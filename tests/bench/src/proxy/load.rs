@@ -134,7 +134,7 @@ fn handshakes(address: SocketAddr, options: &Options) -> anyhow::Result<f64> {
         .lines()
         .find(|line| line.contains(" real seconds") && !line.contains(" 0 bytes"));
     let count = line.and_then(|line| line.split(' ').next()?.parse().ok());
-    count.with_context(|| format!("openssl got no answers: {text}"))
+    count.with_context(|| format!("openssl received no responses: {text}"))
 }
 
 /// `1.23ms` in microseconds.
@@ -169,11 +169,11 @@ fn wrk(address: SocketAddr, options: &Options) -> anyhow::Result<(f64, f64, f64,
     let line = text
         .lines()
         .find(|line| line.contains("requests in"))
-        .context("wrk counts no requests")?;
+        .context("wrk output has no request count")?;
     let requests: f64 = line
         .split_whitespace()
         .next()
-        .context("wrk counts no requests")?
+        .context("wrk output has no request count")?
         .parse()?;
     let seconds = line
         .split("requests in")
@@ -182,13 +182,13 @@ fn wrk(address: SocketAddr, options: &Options) -> anyhow::Result<(f64, f64, f64,
     let seconds = seconds
         .map(str::trim)
         .and_then(microseconds)
-        .context("wrk tells no time")?
+        .context("wrk output has no duration")?
         / 1e6;
     Ok((
         requests,
         seconds,
-        after("50%").context("no p50")?,
-        after("99%").context("no p99")?,
+        after("50%").context("wrk output has no p50")?,
+        after("99%").context("wrk output has no p99")?,
     ))
 }
 
@@ -234,7 +234,7 @@ fn h2load(address: SocketAddr, options: &Options) -> anyhow::Result<(f64, f64, f
     output(command)?;
     let all = read_latency_log(log.path())?;
     if all.is_empty() {
-        bail!("h2load got no answers from {address}");
+        bail!("h2load received no responses from {address}");
     }
     #[allow(clippy::cast_precision_loss)]
     Ok((
@@ -271,7 +271,7 @@ pub fn latency(
     let all = read_latency_log(&log)?;
     std::fs::remove_file(&log)?;
     if all.is_empty() {
-        bail!("h2load got no answers from {address}");
+        bail!("h2load received no responses from {address}");
     }
     Ok(percentile(&all, 0.5))
 }

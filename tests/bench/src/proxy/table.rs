@@ -48,7 +48,7 @@ pub fn print(rows: &[Row], as_json: bool) {
         return;
     }
     println!(
-        "protocol   system      req/s   p50 us   p99 us  CPU us/req  CPU to Envoy's  p99 to Envoy's"
+        "protocol   system      req/s   p50 us   p99 us  CPU us/req   CPU vs. Envoy   p99 vs. Envoy"
     );
     let protocols = rows.first().map_or(0, |row| row.rounds.len());
     for at in 0..protocols {

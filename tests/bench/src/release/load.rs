@@ -76,7 +76,8 @@ impl Load {
         let addresses = &self.plane.addresses;
         let leader = self.plane.leader().await?;
         let first = addresses.iter().position(|address| *address == leader);
-        let first = first.with_context(|| format!("{leader} is none of {addresses:?}"))?;
+        let first =
+            first.with_context(|| format!("leader {leader} is not one of {addresses:?}"))?;
         let mut clients = Vec::new();
         for n in 0..count {
             let address = &addresses[(first + n) % addresses.len()];
@@ -124,7 +125,7 @@ impl Load {
             self.objects += if write == Write::Create { written } else { 0 };
         }
         latencies.sort_unstable();
-        ensure!(!latencies.is_empty(), "nothing was written");
+        ensure!(!latencies.is_empty(), "no write completed");
         let count = latencies.len() as f64;
         Ok(Cost {
             per_second: count / time.as_secs_f64(),

@@ -89,7 +89,7 @@ impl Report {
             .max()
             .unwrap_or(0);
         let mut text = format!(
-            "{:<width$} {:>10} {:>10} {:>8}   least to most\n",
+            "{:<width$} {:>10} {:>10} {:>8}   min to max\n",
             "three servers each; medians", "old", "new", "new/old"
         );
         for row in &self.rows {

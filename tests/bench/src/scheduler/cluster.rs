@@ -90,7 +90,7 @@ impl<'a> Cluster<'a> {
                 Err(error) => return Err(error.into()),
             }
             if Instant::now() > deadline {
-                bail!("{} {namespace}/{name} does not come", kind.kind());
+                bail!("timed out waiting for {} {namespace}/{name}", kind.kind());
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -159,7 +159,7 @@ impl<'a> Cluster<'a> {
         let measured = self.list(MEASURED).await?;
         ensure!(
             measured.len() == self.workload.measured,
-            "{} pods are there",
+            "unexpected number of measured pods: {}",
             measured.len()
         );
         let before = self.list(BEFORE).await?;
@@ -170,7 +170,7 @@ impl<'a> Cluster<'a> {
             .count();
         ensure!(
             placed > 0 || !self.workload.preempts,
-            "nobody made room for a pod that matters more"
+            "no high-priority pod was scheduled by preemption"
         );
         Ok(placed)
     }

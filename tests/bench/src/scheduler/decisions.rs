@@ -79,7 +79,7 @@ impl SimulatedCluster {
                 bound += usize::from(self.apply_action(intent.action)?);
             }
         }
-        ensure!(bound == pods, "{bound} of {pods} pods fit");
+        ensure!(bound == pods, "only {bound} of {pods} pods were scheduled");
         Ok(())
     }
 
@@ -109,12 +109,12 @@ impl SimulatedCluster {
             } => {
                 ensure!(
                     namespace == BEFORE,
-                    "{namespace}/{name} has to go, which matters more"
+                    "the scheduler preempted {namespace}/{name}, which is not an expected victim"
                 );
                 let key = ObjectKey::new(namespace, name);
                 self.view.update(&kind, Change::Delete(key))?;
             }
-            other => anyhow::bail!("the scheduler wants {other:?}"),
+            other => anyhow::bail!("unexpected scheduler action: {other:?}"),
         }
         Ok(false)
     }

@@ -19,20 +19,21 @@ impl fmt::Display for Line {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (name, decided) = (self.workload, self.decided_per_second);
         let Some(bound) = &self.bound else {
-            return write!(out, "{name}: {decided:.0} pods/s decided");
+            return write!(out, "{name}: {decided:.0} pods/s scheduled in-process");
         };
         let verdict = match bound.per_second >= self.wanted {
-            true => "holds",
+            true => "ok",
             false => "MISSED",
         };
         write!(
             out,
-            "{name}: {:.0} pods/s bound ({:.0} wanted: {verdict}), {:.0} us of the servers' CPU each, {decided:.0} pods/s decided",
+            "{name}: {:.0} pods/s bound (target {:.0}: {verdict}), {:.0} us of server CPU per pod, {decided:.0} \
+             pods/s scheduled in-process",
             bound.per_second, self.wanted, bound.cpu_micros
         )?;
         match bound.preemptors {
             0 => Ok(()),
-            count => write!(out, "; {count} others took somebody's place"),
+            count => write!(out, "; {count} pods scheduled by preemption"),
         }
     }
 }
@@ -56,7 +57,7 @@ pub fn print(lines: &[Line], nodes: u32, as_json: bool) {
         return;
     }
     println!(
-        "{nodes} nodes, on this machine's {} cores",
+        "{nodes} nodes, {} CPU cores",
         std::thread::available_parallelism().map_or(0, usize::from)
     );
     for line in lines {

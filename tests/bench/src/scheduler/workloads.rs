@@ -202,7 +202,7 @@ impl Workload {
             let node = pod["spec"]["nodeName"].as_str();
             let number = node.and_then(|node| node.strip_prefix("node-")?.parse().ok());
             let number: usize =
-                number.with_context(|| format!("{} has no node", meta::name(pod)))?;
+                number.with_context(|| format!("pod {} is not bound", meta::name(pod)))?;
             *on_node.entry(number).or_default() += 1;
             if meta::namespace(pod) == MEASURED {
                 in_zone[number % self.zones.len()] += 1;
@@ -215,14 +215,14 @@ impl Workload {
             } else {
                 110
             },
-            "a node has {most} pods"
+            "a node has too many pods: {most}"
         );
         if self.shape == Shape::Spread {
             let most = in_zone.iter().max().unwrap_or(&0);
             let fewest = in_zone.iter().min().unwrap_or(&0);
             ensure!(
                 most - fewest <= MAX_SKEW,
-                "the zones have from {fewest} to {most} pods"
+                "topology spread violated: zones have {fewest} to {most} pods"
             );
         }
         Ok(())

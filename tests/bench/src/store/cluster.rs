@@ -100,7 +100,7 @@ impl Cluster {
                 .stderr(log);
             let process = command
                 .spawn()
-                .with_context(|| format!("starting {command:?}"))?;
+                .with_context(|| format!("failed to start {command:?}"))?;
             members.push(Member {
                 process,
                 client_address: format!("http://{}", clients[n]),

@@ -79,7 +79,7 @@ impl Load {
         latencies.sort_unstable();
         anyhow::ensure!(
             !latencies.is_empty(),
-            "{}: nothing was written",
+            "{}: no write completed",
             cluster.name()
         );
         let at = |share: f64| {

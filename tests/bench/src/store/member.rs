@@ -49,8 +49,11 @@ pub async fn run(options: Options) -> anyhow::Result<()> {
     let members = (1..).zip(options.peers.iter().map(member)).collect();
     let index = usize::try_from(options.id)?
         .checked_sub(1)
-        .context("ids start at 1")?;
-    let peer_address = options.peers.get(index).context("more ids than peers")?;
+        .context("--id must be at least 1")?;
+    let peer_address = options
+        .peers
+        .get(index)
+        .context("--id exceeds the number of peers")?;
     // Plain TCP between members, as etcd has it in this comparison.
     let replica = Replica::open(ReplicaConfig {
         id: options.id,

@@ -93,7 +93,9 @@ impl DevicePlugin for Plugin {
         &self,
         _: Request<PreferredAllocationRequest>,
     ) -> RpcResult<PreferredAllocationResponse> {
-        Err(Status::unimplemented("it has no preferences"))
+        Err(Status::unimplemented(
+            "preferred allocation is not supported",
+        ))
     }
 
     async fn allocate(&self, request: Request<AllocateRequest>) -> RpcResult<AllocateResponse> {
@@ -182,7 +184,7 @@ async fn serve(listener: UnixListener, service: DevicePluginServer<Plugin>) {
             let served = hyper::server::conn::http2::Builder::new(TokioExecutor::new())
                 .serve_connection(TokioIo::new(stream), answer);
             if let Err(error) = served.await {
-                println!("a connection ended: {error}");
+                println!("connection closed with an error: {error}");
             }
         });
     }

@@ -74,8 +74,12 @@ pub fn readiness_during_expensive_requests(rest: &Rest) -> Result<()> {
                 }
                 let response = request
                     .join()
-                    .map_err(|_| anyhow!("the request panicked"))??;
-                ensure!(response.code == 422, "the pod got {}", response.code);
+                    .map_err(|_| anyhow!("the request thread panicked"))??;
+                ensure!(
+                    response.code == 422,
+                    "expected 422 for the pod, got {}",
+                    response.code
+                );
                 Ok((slowest, start.elapsed()))
             })?;
         println!("the request took {request:?}, the slowest /readyz {slowest_probe:?}");

@@ -30,14 +30,17 @@ fn openssl(directory: &Path, arguments: &[&str], input: &[u8]) -> Result<Vec<u8>
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
-        .context("openssl is missing")?;
+        .context("failed to start openssl")?;
     let mut stdin = child.stdin.take().context("piped")?;
     // Those that read nothing may have ended.
     stdin.write_all(input).ok();
     drop(stdin);
     let output = child.wait_with_output()?;
     let stderr = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "openssl {arguments:?}: {stderr}");
+    ensure!(
+        output.status.success(),
+        "openssl {arguments:?} failed: {stderr}"
+    );
     Ok(output.stdout)
 }
 
@@ -119,11 +122,15 @@ fn by_certificate(cluster: &Cluster) -> Result<()> {
 
     request(cluster, "server", "/CN=server", "server auth")?;
     admin.ok(&["certificate", "approve", "server"])?;
-    eventually("a certificate for servers is refused", TIMEOUT, || {
-        let listed = admin.ok(&["get", "csr", "server"])?;
-        ensure!(listed.contains("Approved,Failed"), "{listed}");
-        Ok(())
-    })?;
+    eventually(
+        "the request for a server certificate fails",
+        TIMEOUT,
+        || {
+            let listed = admin.ok(&["get", "csr", "server"])?;
+            ensure!(listed.contains("Approved,Failed"), "{listed}");
+            Ok(())
+        },
+    )?;
     request(cluster, "mallory", "/CN=mallory", "client auth")?;
     admin.ok(&["certificate", "deny", "mallory"])?;
     let listed = admin.ok(&["get", "csr", "mallory"])?;
@@ -181,7 +188,7 @@ spec:
   volumes: [{name: secret, secret: {secretName: used}}]
 ",
     )?;
-    eventually("the node reads its pod's secret", TIMEOUT, || {
+    eventually("the node can read its pod's Secret", TIMEOUT, || {
         node.ok(&["get", "secret", "used"])
     })?;
     let error = node.fails(&["get", "secret", "other"])?;
@@ -264,7 +271,9 @@ impl Issuer {
             .stderr(Stdio::null())
             .spawn()?;
         let issuer = Issuer { url, server };
-        eventually("the issuer listens", TIMEOUT, || listens(address))?;
+        eventually("the issuer accepts connections", TIMEOUT, || {
+            listens(address)
+        })?;
         Ok(issuer)
     }
 
@@ -299,11 +308,13 @@ fn listens(address: SocketAddr) -> Result<()> {
 
 /// A signature by a curve as tokens have it: two numbers of 32 bytes, which openssl writes as DER.
 fn der_to_jws_signature(der: &[u8]) -> Result<Vec<u8>> {
-    let mut rest = der.get(2..).context("a sequence")?;
+    let mut rest = der.get(2..).context("DER sequence is truncated")?;
     let mut numbers = Vec::new();
     for _ in 0..2 {
-        let length = usize::from(*rest.get(1).context("a number")?);
-        let number = rest.get(2..2 + length).context("its bytes")?;
+        let length = usize::from(*rest.get(1).context("DER integer has no length")?);
+        let number = rest
+            .get(2..2 + length)
+            .context("DER integer is truncated")?;
         let start = number.iter().take_while(|byte| **byte == 0).count();
         numbers.extend(vec![0; 32 - (length - start)]);
         numbers.extend_from_slice(&number[start..]);
@@ -316,7 +327,10 @@ fn by_oidc(cluster: &Cluster, file: &Path) -> Result<()> {
     let directory = cluster.scratch().join("issuer");
     std::fs::create_dir_all(&directory)?;
     let gateway = cluster.state()?["gateway"].clone();
-    let issuer = Issuer::start(&directory, gateway.as_str().context("an address")?)?;
+    let issuer = Issuer::start(
+        &directory,
+        gateway.as_str().context("up.json has no gateway address")?,
+    )?;
     let about = json!({"url": issuer.url, "audiences": ["cluster"],
         "certificateAuthority": std::fs::read_to_string(directory.join("issuer.pem"))?});
     let mappings = json!({"username": {"expression": "'login:' + claims.name"},
@@ -335,7 +349,7 @@ fn by_oidc(cluster: &Cluster, file: &Path) -> Result<()> {
     };
     for (algorithm, user) in [("RS256", "ann"), ("ES256", "bob")] {
         let kubectl = holder(algorithm, user)?;
-        let (known, _) = eventually("the issuer is believed", TIMEOUT, || whoami(&kubectl, &[]))?;
+        let (known, _) = eventually("the issuer is trusted", TIMEOUT, || whoami(&kubectl, &[]))?;
         ensure!(known["username"] == format!("login:{user}"), "{known}");
         let groups = json!(["a", "b", "system:authenticated"]);
         ensure!(known["groups"] == groups, "{known}");
@@ -344,7 +358,7 @@ fn by_oidc(cluster: &Cluster, file: &Path) -> Result<()> {
 
     // A file with faults is told of by field, and what was believed before still is.
     std::fs::write(file, configuration(&json!({"url": issuer.url})).to_string())?;
-    eventually("the fault is told of", TIMEOUT, || {
+    eventually("the validation error is logged", TIMEOUT, || {
         let logs = cluster.logs();
         ensure!(logs.contains("jwt[0].issuer.audiences"), "{logs}");
         Ok(())

@@ -44,13 +44,16 @@ fn run(arguments: &[&str]) -> Result<(bool, String)> {
 fn join_tokens_are_scoped_and_revocable() -> Result<()> {
     let cluster = Cluster::up(&["--servers", "1", "--nodes", "0"])?;
     let data = cluster.data();
-    let data = data.to_str().context("a path")?;
+    let data = data.to_str().context("path is not valid UTF-8")?;
     let (created, token) = run(&["token", "create", "--data", data])?;
     ensure!(created, "{token}");
     let address = cluster.machine("server-1")?["address"].clone();
-    let join = format!("{}:6443", address.as_str().context("an address")?);
+    let join = format!(
+        "{}:6443",
+        address.as_str().context("machine has no address")?
+    );
     let directory = cluster.scratch().join("other");
-    let directory = directory.to_str().context("a path")?;
+    let directory = directory.to_str().context("path is not valid UTF-8")?;
     let server = || {
         let identity = [
             "--name",
@@ -103,29 +106,36 @@ fn certificates_renew_and_offline_node_rejoins() -> Result<()> {
     let token = data.join("server-1/token");
     let server = cluster.machine("server-1")?["address"].clone();
     let directory = cluster.scratch().join("namesake");
-    let text = |path: &Path| path.to_str().map(str::to_owned).context("a path");
+    let text = |path: &Path| {
+        path.to_str()
+            .map(str::to_owned)
+            .context("path is not valid UTF-8")
+    };
     let (joined, printed) = run(&[
         "node",
         "--name",
         "node-1",
         "--address",
-        gateway.as_str().context("an address")?,
+        gateway.as_str().context("up.json has no gateway address")?,
         "--data",
         &text(&directory)?,
         "--join",
-        &format!("{}:6443", server.as_str().context("an address")?),
+        &format!(
+            "{}:6443",
+            server.as_str().context("machine has no address")?
+        ),
         "--token-file",
         &text(&token)?,
     ])?;
     ensure!(
-        !joined && printed.contains("a node named node-1 lives at"),
+        !joined && printed.contains("a node named node-1 is running at"),
         "{printed}"
     );
     let admin = read_validity(&data.join("server-1/tls/admin.pem"))?;
     for first in firsts {
-        wait_for_expiry("the first certificates", first)?;
+        wait_for_expiry("the initial certificates expire", first)?;
     }
-    wait_for_expiry("the first administrator's", admin)?;
+    wait_for_expiry("the initial administrator certificate expires", admin)?;
 
     // Whoever comes with one of those is told so, and everybody else goes on.
     let late = Kubectl::new("1.37", &old, cluster.scratch())?;
@@ -136,11 +146,11 @@ fn certificates_renew_and_offline_node_rejoins() -> Result<()> {
     );
     let kubectl = cluster.kubectl("1.37")?;
     let check_logs = || {
-        eventually("the node answers for its pod", TIMEOUT, || {
+        eventually("the node serves its pod's logs", TIMEOUT, || {
             // Takes over the administrator's next certificate, too.
             cluster.status()?;
             let pod = kubectl.ok(&["get", "pods", "-l", "app=hello", "-o", "name"])?;
-            let pod = pod.lines().next().context("a pod")?;
+            let pod = pod.lines().next().context("no pod found")?;
             kubectl.ok(&["logs", pod])
         })
     };
@@ -155,7 +165,7 @@ fn certificates_renew_and_offline_node_rejoins() -> Result<()> {
     // A node that was away for longer than its certificate lasts.
     let args = cluster.stop_machine("node-1", Signal::SIGKILL)?;
     wait_for_expiry(
-        "the node's certificate",
+        "the node certificate expires",
         read_validity(&data.join("node-1/tls/node.pem"))?,
     )?;
     cluster.start_machine("node-1", &trireme()?, &args)?;

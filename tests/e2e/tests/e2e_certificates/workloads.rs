@@ -32,7 +32,7 @@ spec:
 fn xds_stream_renews_certificates_while_token_is_valid() -> Result<()> {
     let cluster = Cluster::up(&["--servers", "1", "--nodes", "1", "--no-sample"])?;
     let (kubectl, data) = (cluster.kubectl("1.37")?, cluster.data());
-    let data = data.to_str().context("a path")?;
+    let data = data.to_str().context("path is not valid UTF-8")?;
     let mesh = |line: &str| -> Result<Value> {
         let args = ["mesh"].into_iter().chain(line.split(' '));
         let args: Vec<_> = args.chain(["-o", "json", "--data", data]).collect();
@@ -47,28 +47,31 @@ fn xds_stream_renews_certificates_while_token_is_valid() -> Result<()> {
     // When it was opened; none where there is none.
     let stream = || -> Result<Option<u64>> {
         let status = mesh("status")?;
-        let mut all = status["workloads"].as_array().context("a list")?.iter();
+        let mut all = status["workloads"]
+            .as_array()
+            .context("status has no workloads")?
+            .iter();
         let own = all.find(|it| it.to_string().contains("web.shop"));
         Ok(own.and_then(|it| it["connected_at"].as_u64()))
     };
     let renewed = || {
         let before = serial()?;
-        eventually("another certificate", TIMEOUT, || {
-            ensure!(serial()? != before, "still {before}");
+        eventually("the certificate is renewed", TIMEOUT, || {
+            ensure!(serial()? != before, "serial number is still {before}");
             Ok(())
         })
     };
     kubectl.apply(OBJECTS)?;
-    eventually("a certificate", TIMEOUT, serial)?;
+    eventually("a certificate is issued", TIMEOUT, serial)?;
     renewed()?;
-    let opened = stream()?.context("no stream")?;
+    let opened = stream()?.context("the proxy has no xDS stream")?;
     renewed()?;
     renewed()?;
-    ensure!(stream()? == Some(opened), "another stream was opened");
+    ensure!(stream()? == Some(opened), "the xDS stream reconnected");
 
     kubectl.ok(&["delete", "serviceaccount", "web", "-n", "shop"])?;
-    eventually("the stream is ended", TIMEOUT, || {
-        ensure!(stream()?.is_none(), "it goes on");
+    eventually("the xDS stream is closed", TIMEOUT, || {
+        ensure!(stream()?.is_none(), "the stream is still open");
         Ok(())
     })?;
     cluster.down()

@@ -119,8 +119,13 @@ fn check_dashboard_sends_token(kubeconfig: &Path) -> Result<()> {
     let mut request = || {
         let mut link = String::new();
         BufReader::new(relay.stdout.take().context("piped")?).read_line(&mut link)?;
-        let (address, _) = link.split_once("/dashboard").context("a link")?;
-        let (_, secret) = link.trim().split_once("#token=").context("a secret")?;
+        let (address, _) = link
+            .split_once("/dashboard")
+            .context("the dashboard printed no link")?;
+        let (_, secret) = link
+            .trim()
+            .split_once("#token=")
+            .context("the dashboard link has no token")?;
         let mut curl = Command::new("curl");
         curl.args([
             "--fail",
@@ -148,7 +153,9 @@ pub fn check_context_selection(first: &Cluster, other: &Cluster) -> Result<()> {
     added["contexts"][0]["context"] = json!({"cluster": "zz", "user": "zz"});
     for list in ["clusters", "users", "contexts"] {
         added[list][0]["name"] = "zz".into();
-        let entries = config[list].as_array_mut().context("a list")?;
+        let entries = config[list]
+            .as_array_mut()
+            .context("kubeconfig field is not a list")?;
         entries.push(added[list][0].clone());
     }
     std::fs::write(&path, config.to_string())?;

@@ -40,7 +40,7 @@ fn fails(command: &mut Command, expected: &str) -> Result<()> {
     let stderr = String::from_utf8_lossy(&output.stderr);
     ensure!(
         !output.status.success() && stderr.contains(expected),
-        "{command:?} was to fail with {expected:?}: {stderr}"
+        "expected {command:?} to fail with {expected:?}: {stderr}"
     );
     Ok(())
 }
@@ -66,7 +66,9 @@ fn check_version_reporting(cluster: &Cluster) -> Result<()> {
     let release = env!("CARGO_PKG_VERSION");
     let printed = succeeds(&mut command("", "--version")?)?;
     let suffix = printed.trim().strip_prefix(&format!("trireme {release}"));
-    let commit = suffix.context("the version")?.trim_matches([' ', '(', ')']);
+    let commit = suffix
+        .context("unexpected --version output")?
+        .trim_matches([' ', '(', ')']);
     // Not compared with HEAD, which may have moved since the build.
     let is_known = |name: &str| {
         let mut git = Command::new("git");
@@ -86,7 +88,9 @@ fn check_version_reporting(cluster: &Cluster) -> Result<()> {
     ] {
         let row = table.lines().find(|row| row.starts_with(name));
         ensure!(
-            row.context("a row")?.trim_end().ends_with(&version),
+            row.context("table has no row for the machine")?
+                .trim_end()
+                .ends_with(&version),
             "{table}"
         );
     }

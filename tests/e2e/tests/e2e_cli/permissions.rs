@@ -81,7 +81,7 @@ pub fn check_rule_per_operation(cluster: &Cluster) -> Result<()> {
         rule("rotate", "encryptionkeys")
     ]))?;
     let error = format!("{:?}", remove_unknown_server());
-    ensure!(error.contains("no server has the id 0"), "{error}");
+    ensure!(error.contains("no server has the ID 0"), "{error}");
     succeeds(&mut run("secrets rotate")?)?;
 
     let operations = [
@@ -106,7 +106,7 @@ pub fn check_rule_per_operation(cluster: &Cluster) -> Result<()> {
     let status = succeeds(&mut run("status")?)?;
     ensure!(status.contains("server-1"), "{status}");
     ensure!(
-        status.contains("may not list them: pods, nodes"),
+        status.contains("not allowed to list them: pods, nodes"),
         "{status}"
     );
     Ok(())

@@ -71,7 +71,7 @@ fn mounted_token(scene: &CaseContext) -> Result<()> {
     let extra = |key: &str| items(&user["extra"][format!("authentication.kubernetes.io/{key}")]);
     ensure!(
         matches!(extra("credential-id"), [id] if text(id).starts_with("JTI=")),
-        "the token has no id: {user}"
+        "the token has no credential ID: {user}"
     );
     let node = scene
         .global("v1", "Node")
@@ -81,7 +81,7 @@ fn mounted_token(scene: &CaseContext) -> Result<()> {
             let key = format!("{what}-{field}");
             ensure!(
                 extra(&key) == [object["metadata"][field].clone()],
-                "{key} of {user}"
+                "unexpected {key} in {user}"
             );
         }
     }

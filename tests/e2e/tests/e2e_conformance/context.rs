@@ -27,7 +27,7 @@ impl CaseContext<'_> {
         self.global("v1", "Namespace")
             .create(json!({"metadata": metadata}))?;
         let (accounts, maps) = (self.core("ServiceAccount"), self.core("ConfigMap"));
-        until("the namespace is furnished", &|| {
+        until("the namespace's default objects exist", &|| {
             accounts.get("default")?;
             maps.get("kube-root-ca.crt").map(drop)
         })
@@ -112,7 +112,7 @@ impl CaseContext<'_> {
         for expected in lines(&pod) {
             ensure!(
                 log.lines().any(|it| it == expected),
-                "{expected} is not in {log}"
+                "expected {expected} in {log}"
             );
         }
         Ok(())

@@ -69,7 +69,7 @@ impl<'a> CrudTest<'a> {
                 let fits = object["metadata"]["uid"] == *uid && received > *latest;
                 ensure!(
                     fits && (type_ == expected || type_ == "MODIFIED"),
-                    "after {latest}, for {expected}: {type_} {object}"
+                    "expected {expected} after revision {latest}, got {type_} {object}"
                 );
                 *latest = received;
                 if type_ == expected && received >= written {
@@ -91,7 +91,7 @@ impl<'a> CrudTest<'a> {
     fn expect_change(&mut self, after: Value, subresource: &str, change: &Value) -> Result<()> {
         ensure!(
             revision(&after)? > revision(&self.current)?,
-            "nothing was written: {after}"
+            "resourceVersion did not advance: {after}"
         );
         expect_fields(&after, change)?;
         self.current = after;

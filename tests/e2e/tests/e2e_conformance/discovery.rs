@@ -61,7 +61,7 @@ fn all(scene: &CaseContext, accept: &str) -> Result<Vec<String>> {
         let has_parameter = |part: &str| media_type.split(';').any(|it| it.trim() == part);
         ensure!(
             AGGREGATED.split(';').all(has_parameter),
-            "{root} is {media_type}"
+            "{root} has unexpected media type {media_type}"
         );
         let document: Value = serde_json::from_slice(&bytes)?;
         for group in items(&document["items"]) {
@@ -115,10 +115,16 @@ fn custom_resource(scene: &CaseContext, accept: &str) -> Result<()> {
     )?;
     let wanted = format!("{group}/v1/things");
     let is_announced = |is: bool| {
-        until(&format!("{wanted} is in discovery: {is}"), &|| {
-            ensure!(all(scene, accept)?.contains(&wanted) == is, "not yet");
-            Ok(())
-        })
+        until(
+            &format!("presence of {wanted} in discovery is {is}"),
+            &|| {
+                ensure!(
+                    all(scene, accept)?.contains(&wanted) == is,
+                    "discovery has not been updated"
+                );
+                Ok(())
+            },
+        )
     };
     is_announced(true)?;
     let things = scene.local(&format!("{group}/v1"), "thing").dynamic();
@@ -138,7 +144,10 @@ pub fn expect_in_discovery(objects: &Objects, parts: &[&str]) -> Result<()> {
             .wire
             .request(&format!("GET /apis{path}"), crate::wire::JSON, None)
     };
-    let (group, version) = objects.api_version.split_once('/').context("no group")?;
+    let (group, version) = objects
+        .api_version
+        .split_once('/')
+        .context("apiVersion has no group")?;
     let version = json!({"version": version});
     find_item(
         &find_item(&get("")?["groups"], &json!({"name": group}))?["versions"],

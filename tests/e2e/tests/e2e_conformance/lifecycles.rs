@@ -44,7 +44,7 @@ pub fn label_by_update(objects: &Objects, created: &Value) -> Result<String> {
 /// Deletes by a name or a query, until nothing has the label.
 pub fn remove(objects: &Objects, what: &str, selector: &str) -> Result<()> {
     objects.delete(what)?;
-    until(&format!("{what} is gone"), &|| {
+    until(&format!("{what} is deleted"), &|| {
         objects.expect_count(selector, 0)
     })
 }

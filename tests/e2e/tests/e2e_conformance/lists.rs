@@ -62,7 +62,7 @@ fn read_remaining_pages(
         let names: Vec<&str> = items(&page["items"]).iter().map(name).collect();
         ensure!(
             names == (seen..end).map(numbered).collect::<Vec<_>>(),
-            "after {seen}: {names:?}"
+            "unexpected page after {seen} objects: {names:?}"
         );
         let metadata = &page["metadata"];
         expect_fields(
@@ -72,15 +72,15 @@ fn read_remaining_pages(
         (token, seen) = (text(&metadata["continue"]).to_owned(), end);
         ensure!(
             token.is_empty() == (seen == COUNT),
-            "after {seen}: {metadata}"
+            "unexpected continue token after {seen} objects: {metadata}"
         );
         revisions.insert(revision(&page)?);
     }
     ensure!(
         revisions.len() == 1,
-        "the pages are of the revisions {revisions:?}"
+        "pages have different revisions: {revisions:?}"
     );
-    revisions.pop_first().context("no page")
+    revisions.pop_first().context("no page was read")
 }
 
 fn pages(scene: &CaseContext) -> Result<()> {
@@ -98,7 +98,7 @@ fn pages_after_compaction(scene: &CaseContext) -> Result<()> {
         &first["metadata"],
         &json!({"remainingItemCount": COUNT - limit}),
     )?;
-    let status = until("the list is forgotten", &|| {
+    let status = until("the list's revision is compacted", &|| {
         let second = page(&templates, limit, text(&first["metadata"]["continue"]));
         expect_error(second.map(|_| "the second page".into()), 410, "Expired")
     })?;
@@ -110,7 +110,7 @@ fn pages_after_compaction(scene: &CaseContext) -> Result<()> {
     )?;
     ensure!(
         later > revision(&first)?,
-        "the rest is of the forgotten revision {later}"
+        "the remaining pages use the compacted revision {later}"
     );
     Ok(())
 }
@@ -162,7 +162,7 @@ fn by_fields(scene: &CaseContext) -> Result<()> {
             .dynamic()
     });
     let named = |name: &str| json!({"metadata": {"name": name}});
-    until("the webhook converts", &|| {
+    until("the conversion webhook works", &|| {
         v2.send("POST", "?dryRun=All", named("trial"))
     })?;
     let by = |selector: &str| format!("?fieldSelector={}", escaped(selector));

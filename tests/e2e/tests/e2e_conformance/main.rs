@@ -61,7 +61,7 @@ fn conformance_since_1_28() -> Result<()> {
 }
 
 #[test]
-#[ignore = "waits for the history to be forgotten, and for 500 writes one after the other"]
+#[ignore = "waits for history compaction and for 500 sequential writes"]
 fn slow_conformance_since_1_28() -> Result<()> {
     let areas = [pods::LONG_CASES, lists::LONG_CASES];
     run(&areas.concat(), &[("TRIREME_HISTORY_SECONDS", "30")])
@@ -76,7 +76,7 @@ fn run(cases: &[Case], environment: &[(&str, &str)]) -> Result<()> {
         registry.host()
     );
     let registries = registry.scratch_file("registries.yaml", &mirror)?;
-    let registries = registries.to_str().context("a path that is text")?;
+    let registries = registries.to_str().context("path is not valid UTF-8")?;
     let size = [
         "--servers",
         "1",

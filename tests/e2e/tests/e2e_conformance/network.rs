@@ -119,7 +119,7 @@ fn has_parts(
     }
     ensure!(
         items(parts).len() == targets.len(),
-        "there are more: {parts}"
+        "unexpected extra entries: {parts}"
     );
     Ok(())
 }
@@ -128,20 +128,23 @@ fn slices_of_pods(scene: &CaseContext) -> Result<()> {
     let slices = slices(scene);
     for (service, targets) in numbered_and_named(scene)? {
         let complete = || {
-            until(&format!("the slices of {service}"), &|| {
-                let listed = json!(slices.list(&of_service(service))?);
-                has_parts(
-                    &listed,
-                    &targets,
-                    |address, pod| json!({"endpoints": [{"addresses": [address], "targetRef": pod}]}),
-                )?;
-                Ok(listed)
-            })
+            until(
+                &format!("the EndpointSlices of {service} are complete"),
+                &|| {
+                    let listed = json!(slices.list(&of_service(service))?);
+                    has_parts(
+                        &listed,
+                        &targets,
+                        |address, pod| json!({"endpoints": [{"addresses": [address], "targetRef": pod}]}),
+                    )?;
+                    Ok(listed)
+                },
+            )
         };
         for slice in items(&complete()?) {
             slices.delete(name(slice))?;
         }
-        complete().context("after they were deleted")?;
+        complete().context("after deleting the EndpointSlices")?;
     }
     Ok(())
 }
@@ -170,7 +173,9 @@ fn service_without_pods(scene: &CaseContext) -> Result<Value> {
 fn slices_without_pods(scene: &CaseContext) -> Result<()> {
     let (slices, selector) = (slices(scene), of_service("empty"));
     service_without_pods(scene)?;
-    until("there is a slice", &|| slices.expect_count(&selector, 1))?;
+    until("an EndpointSlice exists", &|| {
+        slices.expect_count(&selector, 1)
+    })?;
     let labels =
         json!({"endpointslice.kubernetes.io/managed-by": "endpointslice-controller.k8s.io"});
     for slice in slices.list(&selector)? {
@@ -178,7 +183,9 @@ fn slices_without_pods(scene: &CaseContext) -> Result<()> {
         ensure!(items(&slice["endpoints"]).is_empty(), "{slice}");
     }
     scene.core("Service").delete("empty")?;
-    until("the slice is gone", &|| slices.expect_count(&selector, 0))
+    until("the EndpointSlice is deleted", &|| {
+        slices.expect_count(&selector, 0)
+    })
 }
 
 fn endpoints_without_pods(scene: &CaseContext) -> Result<()> {

@@ -113,7 +113,7 @@ impl<'a> Objects<'a> {
         let names: Vec<&str> = actual.iter().map(name).collect();
         ensure!(
             names.len() == count,
-            "{count} of {} were to be there: {names:?}",
+            "expected {count} {}, found {names:?}",
             self.plural()
         );
         Ok(())
@@ -135,7 +135,7 @@ impl<'a> Objects<'a> {
         expect_fields(&after, patch)?;
         ensure!(
             revision(before)? < revision(&after)?,
-            "no later than before: {after}"
+            "resourceVersion did not advance: {after}"
         );
         Ok(after)
     }
@@ -179,7 +179,9 @@ impl<'a> Objects<'a> {
     }
 
     pub fn wait_for_deletion(&self, name: &str) -> Result<()> {
-        until(&format!("{name} is gone"), &|| self.expect_not_found(name))
+        until(&format!("{name} is deleted"), &|| {
+            self.expect_not_found(name)
+        })
     }
 
     /// The object, once it passes.
@@ -208,7 +210,10 @@ impl<'a> Objects<'a> {
             "{query}&allowWatchBookmarks=true&resourceVersionMatch=NotOlderThan&sendInitialEvents=true&timeout=7m0s&timeoutSeconds=420"
         ))?;
         let (type_, bookmark) = watch.event()?;
-        ensure!(type_ == "BOOKMARK", "{type_} {bookmark}");
+        ensure!(
+            type_ == "BOOKMARK",
+            "expected a BOOKMARK, got {type_} {bookmark}"
+        );
         let annotations = json!({"k8s.io/initial-events-end": "true"});
         expect_fields(
             &bookmark,
@@ -225,7 +230,7 @@ pub fn labelled(selector: &str) -> String {
 /// The next event that is no bookmark.
 pub fn next(watch: &mut StreamingResponse) -> Result<(String, Value)> {
     loop {
-        let (type_, object) = watch.event().context("waiting for an event")?;
+        let (type_, object) = watch.event().context("failed to read a watch event")?;
         if type_ != "BOOKMARK" {
             return Ok((type_, object));
         }
@@ -245,7 +250,7 @@ pub fn expect_event(
         }
         ensure!(
             type_ == "MODIFIED",
-            "{expected} with {fields} was to come, not {type_} {object}"
+            "expected {expected} with {fields}, got {type_} {object}"
         );
     }
 }
@@ -264,12 +269,12 @@ fn code(error: &anyhow::Error) -> Option<u16> {
 /// The Status of a request that had to fail so.
 pub fn expect_error(outcome: Result<Value>, expected: u16, reason: &str) -> Result<Value> {
     let error = match outcome {
-        Ok(response) => bail!("{expected} {reason} was to be the answer, not {response}"),
+        Ok(response) => bail!("expected {expected} {reason}, got {response}"),
         Err(error) => error,
     };
     match error.downcast_ref::<StatusError>() {
         Some(it) if it.code == expected && it.status["reason"] == reason => Ok(it.status.clone()),
-        _ => Err(error.context(format!("{expected} {reason} was to be the answer"))),
+        _ => Err(error.context(format!("expected {expected} {reason}"))),
     }
 }
 
@@ -289,7 +294,7 @@ pub fn expect_fields(actual: &Value, expected: &Value) -> Result<()> {
     }
     ensure!(
         is_subset(actual, expected),
-        "{expected} was wanted of {}",
+        "expected {expected} in {}",
         without_managed_fields(actual)
     );
     Ok(())
@@ -300,7 +305,7 @@ pub fn find_item<'a>(list: &'a Value, expected: &Value) -> Result<&'a Value> {
     let actual = items(list)
         .iter()
         .find(|it| expect_fields(it, expected).is_ok());
-    actual.with_context(|| format!("{expected} is not among {list}"))
+    actual.with_context(|| format!("no item matches {expected} in {list}"))
 }
 
 pub fn condition(object: &Value, expected: &Value) -> Result<()> {
@@ -354,5 +359,5 @@ pub fn revision(object: &Value) -> Result<u128> {
         .parse()
         .ok()
         .filter(|_| !written.starts_with(['0', '+']));
-    number.with_context(|| format!("no revision that can be compared: {object}"))
+    number.with_context(|| format!("resourceVersion is not a comparable number: {object}"))
 }

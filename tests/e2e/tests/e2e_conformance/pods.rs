@@ -121,7 +121,7 @@ fn with_finalizer(pod: Value) -> Value {
 fn expect_terminating(pod: &Value) -> Result<()> {
     ensure!(
         pod["metadata"]["deletionTimestamp"].is_string(),
-        "it is not being deleted"
+        "the pod has no deletionTimestamp"
     );
     Ok(())
 }

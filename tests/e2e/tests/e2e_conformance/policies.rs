@@ -84,7 +84,7 @@ fn check_validation(scene: &CaseContext, policy: Value, enough: u32) -> Result<(
         policy,
         json!({"validationActions": ["Deny"]}),
     )?;
-    until("the policy is in force", &|| {
+    until("the policy is enforced", &|| {
         expect_error(attempt(scene, "Deployment", 1), 422, "Invalid")
     })?;
     attempt(scene, "Deployment", enough)?;
@@ -117,7 +117,7 @@ fn mutated(scene: &CaseContext, mutation: Value, expected: &Value) -> Result<()>
     )?;
     // A refusal is final; only a policy that is not in force yet is waited for.
     until(
-        "the policy is in force",
+        "the policy takes effect",
         &|| match attempt(scene, "Deployment", 1) {
             Ok(created) => expect_fields(&created, expected).map(Ok),
             Err(error) => Ok(Err(error)),

@@ -68,7 +68,7 @@ impl Size {
     fn expect_cgroup_values(self, printed: &str) -> Result<()> {
         let lines: Vec<&str> = printed.lines().collect();
         let [version, memory, quota, weight] = lines[..] else {
-            anyhow::bail!("the container printed {printed}");
+            anyhow::bail!("unexpected cgroup output: {printed}");
         };
         let Size((requested, _), (cpu, mebibytes)) = self;
         // The kernel's least quota is a millisecond, and its least share 2.
@@ -91,7 +91,7 @@ impl Size {
         };
         ensure!(
             agrees && memory_agrees,
-            "{} is not {lines:?}",
+            "resources {} do not match cgroup values {lines:?}",
             self.resources()
         );
         Ok(())
@@ -135,7 +135,7 @@ fn expect_resources(containers: &Value, sizes: &[Size]) -> Result<()> {
     let expected: Vec<Value> = sizes.iter().map(|it| it.resources()).collect();
     ensure!(
         found == expected,
-        "{} are not {}",
+        "resources are {}, expected {}",
         json!(found),
         json!(expected)
     );
@@ -202,7 +202,7 @@ fn resize(scene: &CaseContext, sizes: &[Size]) -> Result<()> {
 fn resize_through(scene: &CaseContext, steps: &[&[Size]]) -> Result<()> {
     start(scene, steps[0])?;
     for (number, sizes) in steps.iter().enumerate().skip(1) {
-        resize(scene, sizes).with_context(|| format!("change {number}"))?;
+        resize(scene, sizes).with_context(|| format!("resize {number}"))?;
     }
     scene.core("Pod").delete(POD)?;
     scene.core("Pod").wait_for_deletion(POD)
@@ -243,9 +243,9 @@ fn replaced(scene: &CaseContext) -> Result<()> {
     })?;
     expect_fields(&pod["metadata"], &json!({"generation": 2}))?;
     wait_for_resize(scene, &pod, &[larger])?;
-    until("the subresource is the whole pod", &|| {
+    until("the resize subresource returns the whole pod", &|| {
         let (whole, part) = (pods.get(POD)?, pods.dynamic().get(&resize)?);
-        ensure!(whole == part, "{whole} is not {part}");
+        ensure!(whole == part, "pod {whole} differs from subresource {part}");
         Ok(())
     })
 }

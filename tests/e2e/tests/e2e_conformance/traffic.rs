@@ -72,7 +72,7 @@ fn fetch(scene: &CaseContext, service: &Value, port: u16) -> Result<String> {
 }
 
 fn expect_response(scene: &CaseContext, service: &Value, port: u16, expected: &str) -> Result<()> {
-    until(&format!("port {port} leads to {expected}"), &|| {
+    until(&format!("port {port} routes to {expected}"), &|| {
         let response = fetch(scene, service, port)?;
         ensure!(response == expected, "{response}");
         Ok(())
@@ -110,14 +110,17 @@ fn manual_slices(scene: &CaseContext, targets: [(&str, u16); 2]) -> Result<()> {
 /// A socket in the network of a pod: busybox has no program for datagrams.
 fn socket_in(pod: &Value, port: u16) -> Result<UdpSocket> {
     let id = text(&pod["status"]["containerStatuses"][0]["containerID"]);
-    let id = id.split_once("://").context("no container")?.1;
+    let id = id
+        .split_once("://")
+        .context("pod status has no container ID")?
+        .1;
     let is_its = |process: &std::path::PathBuf| {
         let read = |file: &str| std::fs::read_to_string(process.join(file)).unwrap_or_default();
         read("cgroup").contains(id) && read("comm") == "sleep\n"
     };
-    let process = until("the container's process", &|| {
+    let process = until("the container process exists", &|| {
         let mut processes = std::fs::read_dir("/proc")?.flatten().map(|it| it.path());
-        processes.find(is_its).context("there is none")
+        processes.find(is_its).context("process not found")
     })?;
     let socket = trireme_network::run_in(&process.join("ns/net"), || {
         UdpSocket::bind(("0.0.0.0", port))
@@ -158,12 +161,12 @@ fn both_protocols(scene: &CaseContext) -> Result<()> {
             .core("Service")
             .set("both", &json!({"spec": {"ports": ports}}))?;
         let expected = [&tcp, &udp].map(|port| items(&ports).contains(port));
-        until(&format!("{ports} alone are served"), &|| {
+        until(&format!("only {ports} are served"), &|| {
             let found = [
                 fetch(scene, &service, 80).is_ok_and(|it| it == "one:80"),
                 datagram()?,
             ];
-            ensure!(found == expected, "TCP and UDP pass: {found:?}");
+            ensure!(found == expected, "TCP and UDP reachability: {found:?}");
             Ok(())
         })?;
     }
@@ -172,7 +175,7 @@ fn both_protocols(scene: &CaseContext) -> Result<()> {
 
 /// Waits until a Service has slices, which hold these and no others: the name of a port, its protocol, and pod and port behind it.
 fn expect_endpoints(scene: &CaseContext, service: &str, expected: &[&str]) -> Result<()> {
-    until(&format!("{service} leads to {expected:?}"), &|| {
+    until(&format!("{service} routes to {expected:?}"), &|| {
         let slices = slices(scene).list(&of_service(service))?;
         let mut found = Vec::new();
         for slice in &slices {
@@ -292,7 +295,7 @@ fn affinity(scene: &CaseContext, type_: &str, settings: &[&str]) -> Result<()> {
             let pods: BTreeSet<&str> = responses.lines().collect();
             ensure!(
                 (pods.len() == 1) == (*setting == "ClientIP"),
-                "{pods:?} have answered"
+                "responses came from {pods:?}"
             );
             Ok(())
         })?;

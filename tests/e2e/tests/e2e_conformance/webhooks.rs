@@ -69,7 +69,7 @@ impl Webhook {
                 let config = config.clone();
                 std::thread::spawn(move || {
                     if let Err(error) = handle_review(config, stream, respond) {
-                        println!("a webhook: {error:#}");
+                        println!("webhook request failed: {error:#}");
                     }
                 });
             }
@@ -111,7 +111,7 @@ fn handle_review(
                 .ok()
         })
         .last();
-    let mut body = vec![0; length.context("a request without a length")?];
+    let mut body = vec![0; length.context("request has no Content-Length")?];
     stream.read_exact(&mut body)?;
     let review: Value = serde_json::from_slice(&body)?;
     let response = with(
@@ -188,7 +188,7 @@ fn skipped(scene: &CaseContext) -> Result<()> {
         maps.delete(name)?;
         Ok(created["data"].take())
     };
-    until("the webhook is asked", &|| {
+    until("the webhook is called", &|| {
         expect_fields(&data_of("other")?, &json!({"own": "yes", "added": "yes"}))
     })?;
     expect_fields(&data_of("skip-me")?, &json!({"own": "yes", "added": null}))?;

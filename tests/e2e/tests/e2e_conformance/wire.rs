@@ -103,7 +103,11 @@ impl Wire {
         stream.get_mut().flush()?;
         let first = read_trimmed_line(&mut stream)?;
         let mut response = StreamingResponse {
-            code: first.split(' ').nth(1).context("no answer")?.parse()?,
+            code: first
+                .split(' ')
+                .nth(1)
+                .context("response has no status line")?
+                .parse()?,
             media_type: String::new(),
             stream,
             chunked: false,
@@ -173,7 +177,7 @@ impl Wire {
         let response = self.begin(self.connect()?, &format!("GET {path}"), headers, &[])?;
         ensure!(
             response.code == 101,
-            "exec was answered with {}",
+            "exec returned status {}",
             response.code
         );
         let mut stream = response.stream;
@@ -196,7 +200,7 @@ impl Wire {
                     ensure!(status["status"] == "Success", "{written}{status}");
                     return Ok(written);
                 }
-                (8, _) => bail!("exec ended without a status"),
+                (8, _) => bail!("exec closed without an exit status"),
                 _ => {}
             }
         }
@@ -214,8 +218,8 @@ impl StreamingResponse {
     pub fn event(&mut self) -> Result<(String, Value)> {
         if !self.media_type.starts_with(PROTOBUF) {
             let mut events = serde_json::Deserializer::from_reader(self).into_iter();
-            let mut event: Value = events.next().context("the watch has ended")??;
-            let type_ = event["type"].as_str().context("an event without a type")?;
+            let mut event: Value = events.next().context("the watch closed")??;
+            let type_ = event["type"].as_str().context("watch event has no type")?;
             return Ok((type_.to_owned(), event["object"].take()));
         }
         let mut frame = vec![0; usize::try_from(u32::from_be_bytes(read_array(self)?))?];
@@ -263,12 +267,13 @@ fn decode(media_type: &str, bytes: &[u8]) -> Result<Value> {
 /// The bytes of the field that a message begins with, and what follows them.
 fn field(number: u8, message: &[u8]) -> Result<(&[u8], &[u8])> {
     let rest = message.strip_prefix(&[number << 3 | 2]);
-    let rest = rest.with_context(|| format!("an event lacks its field {number}"))?;
+    let rest = rest.with_context(|| format!("watch event lacks field {number}"))?;
     let last = rest.iter().position(|byte| byte & 0x80 == 0);
-    let (digits, rest) = rest.split_at(last.context("no length")? + 1);
+    let (digits, rest) = rest.split_at(last.context("protobuf field has no length")? + 1);
     let digits = digits.iter().rev();
     let length = digits.fold(0, |length, digit| length << 7 | usize::from(digit & 0x7f));
-    rest.split_at_checked(length).context("an event is cut off")
+    rest.split_at_checked(length)
+        .context("watch event is truncated")
 }
 
 fn read_array<const COUNT: usize>(from: &mut dyn Read) -> Result<[u8; COUNT]> {

@@ -32,7 +32,7 @@ const SNAPSHOT: &str = "{apiVersion: snapshot.storage.k8s.io/v1, kind: VolumeSna
 impl Fixture {
     pub(crate) fn check_data_sources(&self, node: &str, volume: &str) -> Result<()> {
         self.kubectl.apply(SNAPSHOT_CRD)?;
-        eventually("snapshots are served", TIMEOUT, || {
+        eventually("the VolumeSnapshot API is served", TIMEOUT, || {
             self.kubectl.apply(SNAPSHOT)
         })?;
         let home = self.home(node)?;
@@ -77,7 +77,10 @@ impl Fixture {
         self.wait_for_write(name)?;
         let names = ["exec", name, "--", "cat", "/data/names"];
         let names = self.kubectl.ok(&names)?;
-        ensure!(names.starts_with("first\n"), "{name} began with {names:?}");
+        ensure!(
+            names.starts_with("first\n"),
+            "{name} has unexpected initial content: {names:?}"
+        );
         self.clear(name, name, &volume)
     }
 }

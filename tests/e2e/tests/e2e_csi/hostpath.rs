@@ -149,7 +149,7 @@ fn hostpath_driver_works_with_upstream_manifests() -> Result<()> {
     let cluster = Cluster::up(&["--servers", "1", "--nodes", "1", "--no-sample"])?;
     let kubectl = cluster.kubectl(KUBECTL)?;
     let all = || -> Result<()> {
-        eventually("the default service account", TIMEOUT, || {
+        eventually("the default ServiceAccount exists", TIMEOUT, || {
             kubectl.ok(&["get", "serviceaccount", "default"])
         })?;
         install(&cluster, &kubectl, &sources)?;
@@ -198,7 +198,9 @@ fn install(cluster: &Cluster, kubectl: &Kubectl, sources: &Path) -> Result<()> {
             // One sidecar only watches what the others do.
             containers.retain(|it| PROGRAMS.contains(&image_name(it)));
             for container in containers.iter() {
-                let image = container["image"].as_str().context("an image")?;
+                let image = container["image"]
+                    .as_str()
+                    .context("container has no image")?;
                 let program = sources.join("bin").join(image_name(container));
                 build(cluster, image, &program)?;
             }
@@ -220,15 +222,19 @@ fn install(cluster: &Cluster, kubectl: &Kubectl, sources: &Path) -> Result<()> {
 fn image(kubectl: &Kubectl) -> Result<String> {
     let set = kubectl.json(&["get", "statefulset", "csi-hostpathplugin"])?;
     let image = &set["spec"]["template"]["spec"]["containers"][0]["image"];
-    Ok(image.as_str().context("an image")?.to_owned())
+    Ok(image.as_str().context("container has no image")?.to_owned())
 }
 
 fn expect_file(kubectl: &Kubectl, pod: &str, path: &str, expected: &str) -> Result<()> {
-    eventually(&format!("{path} of {pod}"), SIDECAR_TIMEOUT, || {
-        let output = kubectl.ok(&["exec", pod, "--", "head", "-n", "1", path])?;
-        ensure!(output == expected, "{output}");
-        Ok(())
-    })?;
+    eventually(
+        &format!("{path} in {pod} has the expected content"),
+        SIDECAR_TIMEOUT,
+        || {
+            let output = kubectl.ok(&["exec", pod, "--", "head", "-n", "1", path])?;
+            ensure!(output == expected, "{output}");
+            Ok(())
+        },
+    )?;
     Ok(())
 }
 
@@ -238,7 +244,7 @@ fn check_provisioning(kubectl: &Kubectl, image: &str) -> Result<()> {
     expect_file(kubectl, "my-csi-app", "/data/file", "hello\n")?;
     let expected = json!({"spec": {"resources": {"requests": {"storage": "2Gi"}}}}).to_string();
     kubectl.ok(&["patch", "pvc", "csi-pvc", "-p", &expected])?;
-    eventually("the claim has grown", SIDECAR_TIMEOUT, || {
+    eventually("the claim is expanded", SIDECAR_TIMEOUT, || {
         let claim = kubectl.json(&["get", "pvc", "csi-pvc"])?;
         let status = &claim["status"];
         ensure!(status["capacity"]["storage"] == "2Gi", "{status}");
@@ -250,7 +256,7 @@ fn check_provisioning(kubectl: &Kubectl, image: &str) -> Result<()> {
 /// A snapshot has what was there when it was made, a clone what is there now.
 fn check_snapshot_and_clone(kubectl: &Kubectl, image: &str) -> Result<()> {
     kubectl.apply(SNAPSHOT)?;
-    eventually("the snapshot is made", SIDECAR_TIMEOUT, || {
+    eventually("the snapshot is ready", SIDECAR_TIMEOUT, || {
         let snapshot = kubectl.json(&["get", "volumesnapshot", "early"])?;
         let status = &snapshot["status"];
         ensure!(status["readyToUse"] == true, "{status}");

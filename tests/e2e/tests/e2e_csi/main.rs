@@ -104,14 +104,14 @@ pub fn build(cluster: &Cluster, name: &str, program: &Path) -> Result<()> {
         .arg(&folder)
         .output()?;
     let said = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "building {name}: {said}");
+    ensure!(output.status.success(), "failed to build {name}: {said}");
     std::fs::remove_dir_all(&folder)?;
     Ok(())
 }
 
 impl Fixture {
     fn all(&self) -> Result<()> {
-        eventually("the default service account", TIMEOUT, || {
+        eventually("the default ServiceAccount exists", TIMEOUT, || {
             self.kubectl.ok(&["get", "serviceaccount", "default"])
         })?;
         let driver = Path::new(env!("CARGO_BIN_EXE_storage-driver"));
@@ -135,7 +135,7 @@ impl Fixture {
 
     /// How many drivers each node is to have.
     fn wait_for_drivers(&self, wanted: &str) -> Result<()> {
-        eventually("the nodes know their drivers", TIMEOUT, || {
+        eventually("the CSINodes list the expected drivers", TIMEOUT, || {
             let nodes = self.kubectl.ok(&["get", "csinodes", "--no-headers"])?;
             let counts = nodes.lines().map(|line| line.split_whitespace().nth(1));
             let counts: Vec<&str> = counts.flatten().collect();
@@ -148,7 +148,9 @@ impl Fixture {
     /// What the driver has on a node.
     fn home(&self, node: &str) -> Result<PathBuf> {
         let machine = self.cluster.machine(node)?;
-        let data = machine["data"].as_str().context("a directory")?;
+        let data = machine["data"]
+            .as_str()
+            .context("machine has no data directory")?;
         Ok(Path::new(data).join("plugins").join(DRIVER))
     }
 
@@ -178,7 +180,7 @@ impl Fixture {
     }
 
     fn wait_for_write(&self, pod: &str) -> Result<()> {
-        eventually(&format!("{pod} wrote"), TIMEOUT, || {
+        eventually(&format!("{pod} wrote to the volume"), TIMEOUT, || {
             let names = self
                 .kubectl
                 .ok(&["exec", pod, "--", "cat", "/data/names"])?;
@@ -209,7 +211,9 @@ impl Fixture {
             );
             Ok(claimed)
         })?;
-        let uid = claimed["metadata"]["uid"].as_str().context("a uid")?;
+        let uid = claimed["metadata"]["uid"]
+            .as_str()
+            .context("claim has no UID")?;
         let name = format!("pvc-{uid}");
         let volume = json!({
             "apiVersion": "v1", "kind": "PersistentVolume",
@@ -229,14 +233,17 @@ impl Fixture {
 
     /// What external-attacher does: says that the volume is where it is wanted. Answers the node.
     fn attach(&self, volume: &str) -> Result<String> {
-        let ((name, node), _) = eventually("an attachment is asked for", TIMEOUT, || {
+        let ((name, node), _) = eventually("a VolumeAttachment is created", TIMEOUT, || {
             let all = self.kubectl.json(&["get", "volumeattachments"])?;
             let mut all = all["items"].as_array().into_iter().flatten();
             let wanted = all.find(|it| it["spec"]["source"]["persistentVolumeName"] == volume);
-            let wanted = wanted.context("none of the volume")?;
+            let wanted = wanted.context("no VolumeAttachment for the volume")?;
             let text = |value: &Value| value.as_str().map(str::to_owned);
-            let name = text(&wanted["metadata"]["name"]).context("a name")?;
-            Ok((name, text(&wanted["spec"]["nodeName"]).context("a node")?))
+            let name = text(&wanted["metadata"]["name"]).context("VolumeAttachment has no name")?;
+            Ok((
+                name,
+                text(&wanted["spec"]["nodeName"]).context("VolumeAttachment has no node")?,
+            ))
         })?;
         let attached =
             json!({"status": {"attached": true, "attachmentMetadata": {"device": "sdb"}}});
@@ -267,7 +274,7 @@ impl Fixture {
         self.wait_for_write("second")?;
         ensure!(
             self.calls(&node, "NodeStageVolume")? == 1,
-            "once for a node"
+            "the volume must be staged once per node"
         );
         Ok((node, volume))
     }
@@ -285,7 +292,7 @@ impl Fixture {
                 .ok(&["patch", "csinode", node, "--type=merge", "-p", &patch])?;
         }
         self.cluster.replace(node, &trireme()?, Signal::SIGKILL)?;
-        eventually("the node says what its driver says", TIMEOUT, || {
+        eventually("the CSINode matches the driver's node ID", TIMEOUT, || {
             let found = drivers()?;
             ensure!(found == output, "{found}");
             Ok(())
@@ -295,7 +302,10 @@ impl Fixture {
         let names = self
             .kubectl
             .ok(&["exec", "first", "--", "cat", "/data/names"])?;
-        ensure!(names.lines().count() == 3, "all have the same: {names}");
+        ensure!(
+            names.lines().count() == 3,
+            "all three pods must share the volume: {names}"
+        );
         Ok(())
     }
 
@@ -313,7 +323,7 @@ impl Fixture {
         let state =
             json!({"status": {"allocatedResourceStatuses": {"storage": "NodeResizePending"}}});
         patch(&["pvc", claim, "--subresource=status"], &state)?;
-        eventually("the claim has grown", TIMEOUT, || {
+        eventually("the claim is expanded", TIMEOUT, || {
             let claim = self.kubectl.json(&["get", "pvc", claim])?;
             let status = &claim["status"];
             ensure!(status["capacity"]["storage"] == "2Gi", "{status}");
@@ -336,7 +346,7 @@ impl Fixture {
         self.wait_for_description(
             "pod",
             "unlucky",
-            "driver folders.example has not published it yet",
+            "waiting for driver folders.example to publish the volume",
         )?;
         std::fs::remove_file(&fault_file)?;
         self.wait_for_write("unlucky")
@@ -359,16 +369,21 @@ impl Fixture {
         self.pod("own", None, &json!({"csi": {"driver": DRIVER}}))?;
         self.wait_for_write("own")?;
         let pod = self.kubectl.json(&["get", "pod", "own"])?;
-        let node = pod["spec"]["nodeName"].as_str().context("a node")?;
+        let node = pod["spec"]["nodeName"]
+            .as_str()
+            .context("pod has no node")?;
         let volumes = self.home(node)?.join("volumes");
         let own = || -> Result<usize> {
             let entries = std::fs::read_dir(&volumes)?.flatten();
             let names = entries.map(|entry| entry.file_name().to_string_lossy().into_owned());
             Ok(names.filter(|name| name.starts_with("csi-")).count())
         };
-        ensure!(own()? == 1, "it is there");
+        ensure!(own()? == 1, "the ephemeral volume was not created");
         self.kubectl.ok(&["delete", "pod", "own"])?;
-        ensure!(own()? == 0, "it went with its pod");
+        ensure!(
+            own()? == 0,
+            "the ephemeral volume was not deleted with its pod"
+        );
         Ok(())
     }
 
@@ -378,7 +393,7 @@ impl Fixture {
         self.kubectl.ok(&[&["delete", "pod"][..], &pods].concat())?;
         ensure!(
             self.calls(node, &format!("NodeUnstageVolume {volume}"))? == 1,
-            "after the last pod"
+            "the volume must be unstaged once, after the last pod"
         );
         eventually("the volume is detached", TIMEOUT, || {
             let left = self
@@ -388,7 +403,7 @@ impl Fixture {
             Ok(())
         })?;
         self.kubectl.ok(&["delete", "pvc", "data"])?;
-        eventually("the driver is to remove the volume", TIMEOUT, || {
+        eventually("the volume is released", TIMEOUT, || {
             let volume = self.kubectl.json(&["get", "pv", volume])?;
             ensure!(
                 volume["status"]["phase"] == "Released",
@@ -401,7 +416,7 @@ impl Fixture {
         let folder = self.home(node)?.join("volumes").join(volume);
         ensure!(
             folder.join("names").exists(),
-            "the cluster removes no data of a driver"
+            "the cluster must not delete a driver's data"
         );
         let set = [
             "delete",

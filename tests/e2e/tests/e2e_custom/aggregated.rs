@@ -46,7 +46,7 @@ impl Drop for Server {
 fn all(cluster: &Cluster, outside: &ExternalHost) -> Result<()> {
     let (new, old) = (cluster.kubectl("1.37")?, cluster.kubectl("1.20")?);
     let local = "--for=condition=Available";
-    eventually("the cluster's own groups have APIServices", TIMEOUT, || {
+    eventually("the built-in groups have APIServices", TIMEOUT, || {
         new.ok(&["wait", local, "apiservice/v1.", "apiservice/v1.apps"])
     })?;
     let ca_file = write_front_proxy_ca(&new, cluster.scratch())?;
@@ -83,7 +83,7 @@ fn all(cluster: &Cluster, outside: &ExternalHost) -> Result<()> {
         "/apis/sky.example.com/v1/namespaces/default/stars",
     ])?;
     contains(&error, &["service unavailable"])?;
-    eventually("the APIService says so", TIMEOUT, || {
+    eventually("the APIService reports the failure", TIMEOUT, || {
         let output = new.ok(&["get", "apiservice", NAME])?;
         contains(&output, &["False (FailedDiscoveryCheck)"])
     })?;
@@ -92,7 +92,7 @@ fn all(cluster: &Cluster, outside: &ExternalHost) -> Result<()> {
     let _server = Server::start(outside, &certificate, &ca_file)?;
     new.ok(&wait)?;
     new.ok(&["delete", "apiservice", NAME])?;
-    eventually("the group is gone", TIMEOUT, || {
+    eventually("the group is removed", TIMEOUT, || {
         new.fails(&["get", "--raw", "/apis/sky.example.com/v1"])
     })?;
     Ok(())
@@ -103,7 +103,10 @@ fn write_front_proxy_ca(kubectl: &Kubectl, scratch: &Path) -> Result<PathBuf> {
     let configuration = kubectl.json(&["get", "-n", "kube-system", CONFIGURATION])?;
     let pem = configuration["data"]["requestheader-client-ca-file"].as_str();
     let path = scratch.join("front-proxy.pem");
-    std::fs::write(&path, pem.context("an authority")?)?;
+    std::fs::write(
+        &path,
+        pem.context("requestheader-client-ca-file is missing")?,
+    )?;
     Ok(path)
 }
 

@@ -171,13 +171,16 @@ fn create_crd(cluster: &Cluster, kubectl: &Kubectl, name: &str, crd: &str) -> Re
     kubectl.apply(crd)?;
     let crd = format!("crd/{name}");
     kubectl.ok(&["wait", "--for=condition=Established", &crd])?;
-    let (plural, group) = name.split_once('.').context("a group")?;
+    let (plural, group) = name.split_once('.').context("CRD name has no group")?;
     for server in SERVERS {
         let address = cluster.machine(server)?["address"].clone();
-        let address = format!("https://{}:6443", address.as_str().context("an address")?);
+        let address = format!(
+            "https://{}:6443",
+            address.as_str().context("machine has no address")?
+        );
         let raw = |path: String| kubectl.ok(&["--server", &address, "get", "--raw", &path]);
         let (_, took) = eventually(
-            "the kind is served and described",
+            "the kind is in discovery and OpenAPI",
             PROPAGATION_TIMEOUT,
             || {
                 raw(format!("/apis/{group}/v1/{plural}"))?;
@@ -188,14 +191,14 @@ fn create_crd(cluster: &Cluster, kubectl: &Kubectl, name: &str, crd: &str) -> Re
                 Ok(())
             },
         )?;
-        println!("{name} at {server} after {took:?}");
+        println!("{name} served by {server} after {took:?}");
     }
     Ok(())
 }
 
 fn contains(text: &str, parts: &[&str]) -> Result<()> {
     for part in parts {
-        ensure!(text.contains(part), "no {part:?} in:\n{text}");
+        ensure!(text.contains(part), "expected {part:?} in:\n{text}");
     }
     Ok(())
 }
@@ -220,7 +223,10 @@ fn check_openapi(kubectl: &Kubectl) -> Result<()> {
 
 fn expect_rejected(kubectl: &Kubectl, manifest: &str, parts: &[&str]) -> Result<()> {
     let output = kubectl.with_input(&["apply", "-f", "-"], manifest)?;
-    ensure!(!output.status.success(), "it was accepted:\n{manifest}");
+    ensure!(
+        !output.status.success(),
+        "the manifest was accepted:\n{manifest}"
+    );
     contains(&String::from_utf8_lossy(&output.stderr), parts)
 }
 
@@ -329,7 +335,7 @@ fn check_quota_and_ownership(kubectl: &Kubectl) -> Result<()> {
             "{{apiVersion: data.example.com/v1, kind: Database, metadata: {{name: {name}, namespace: team}}}}"
         )
     };
-    eventually("the quota is counted", TIMEOUT, || {
+    eventually("quota usage is calculated", TIMEOUT, || {
         let quota = kubectl.json(&["get", "quota", "few", "-n", "team"])?;
         ensure!(quota["status"]["used"].is_object(), "{quota}");
         Ok(())
@@ -381,7 +387,7 @@ fn check_crd_deletion(kubectl: &Kubectl) -> Result<()> {
     let crd = "certificates.certs.example.com";
     kubectl.ok(&["delete", "crd", crd, "--timeout=60s"])?;
     let path = "/apis/certs.example.com/v1/certificates";
-    eventually("the kind is gone", PROPAGATION_TIMEOUT, || {
+    eventually("the kind is no longer served", PROPAGATION_TIMEOUT, || {
         kubectl.fails(&["get", "--raw", path])
     })?;
     // No object is left for the next of its name.
@@ -399,30 +405,38 @@ fn check_flow_control(kubectl: &Kubectl) -> Result<()> {
     let manual = include_str!("../../../../docs/security/api-priority-and-fairness.md");
     let manifest = manual.split("<<'END'\n").nth(1);
     let manifest = manifest.and_then(|rest| rest.split("\nEND\n").next());
-    kubectl.apply(manifest.context("the manual has a manifest")?)?;
-    eventually("the schema finds its level", TIMEOUT, || {
-        let schemas = kubectl.ok(&["get", "flowschemas"])?;
-        let mut lines = schemas.lines();
-        let own = lines.find(|line| line.starts_with("crawler "));
-        let own = own.with_context(|| schemas.clone())?;
-        ensure!(own.trim_end().ends_with("False"), "{own}");
-        Ok(())
-    })?;
+    kubectl.apply(manifest.context("the manual has no example manifest")?)?;
+    eventually(
+        "the FlowSchema resolves its priority level",
+        TIMEOUT,
+        || {
+            let schemas = kubectl.ok(&["get", "flowschemas"])?;
+            let mut lines = schemas.lines();
+            let own = lines.find(|line| line.starts_with("crawler "));
+            let own = own.with_context(|| schemas.clone())?;
+            ensure!(own.trim_end().ends_with("False"), "{own}");
+            Ok(())
+        },
+    )?;
     let dispatched = "apiserver_flowcontrol_dispatched_requests_total{priority_level=\"crawler\",flow_schema=\"crawler\"} ";
-    eventually("its requests belong there", TIMEOUT, || {
-        // It may do nothing yet: that is said when it is its turn.
-        kubectl.fails(&["get", "nodes", "--as=system:serviceaccount:crawler:one"])?;
-        let metrics = kubectl.ok(&["get", "--raw", "/metrics"])?;
-        let count = metrics
-            .lines()
-            .find_map(|line| line.strip_prefix(dispatched));
-        ensure!(count.is_some_and(|count| count != "0"), "{count:?}");
-        Ok(())
-    })?;
+    eventually(
+        "requests are classified into the priority level",
+        TIMEOUT,
+        || {
+            // It may do nothing yet: that is said when it is its turn.
+            kubectl.fails(&["get", "nodes", "--as=system:serviceaccount:crawler:one"])?;
+            let metrics = kubectl.ok(&["get", "--raw", "/metrics"])?;
+            let count = metrics
+                .lines()
+                .find_map(|line| line.strip_prefix(dispatched));
+            ensure!(count.is_some_and(|count| count != "0"), "{count:?}");
+            Ok(())
+        },
+    )?;
     // What every cluster has comes back.
     let level = ["prioritylevelconfiguration", "workload-low"];
     kubectl.ok(&[&["delete", "--wait=false"][..], &level].concat())?;
-    eventually("the level is back", TIMEOUT, || {
+    eventually("the priority level is recreated", TIMEOUT, || {
         kubectl.ok(&[&["get"][..], &level].concat())
     })?;
     Ok(())
@@ -467,7 +481,7 @@ fn measure_many_crds(cluster: &Cluster) -> Result<()> {
     let output = kubectl.with_input(&arguments, &all)?;
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
     ensure!(output.status.success(), "{stderr}");
-    eventually("every definition is served", TIMEOUT, || {
+    eventually("every CRD is served", TIMEOUT, || {
         let group = kubectl.ok(&["get", "--raw", "/apis/certs.example.com/v1"])?;
         let group: Value = serde_json::from_str(&group)?;
         let count = group["resources"].as_array().map_or(0, Vec::len);
@@ -477,7 +491,7 @@ fn measure_many_crds(cluster: &Cluster) -> Result<()> {
     })?;
     kubectl.ok(&["get", "certificate999s"])?;
     let cost = resident_mb(pid)?.saturating_sub(before);
-    println!("{CRD_COUNT} definitions: {cost} MB");
-    ensure!(cost <= MAX_MEMORY_MB, "{cost} MB");
+    println!("{CRD_COUNT} CRDs: {cost} MB");
+    ensure!(cost <= MAX_MEMORY_MB, "the CRDs used {cost} MB");
     Ok(())
 }

@@ -43,13 +43,22 @@ fn run(peer: &str, program: &str, arguments: &[&OsStr]) -> Result<()> {
         .arg(cluster.data().join("kubeconfig"))
         .args(arguments)
         .status()
-        .with_context(|| format!("{} (`scripts/peers.sh long` fetches it)", python.display()))?;
-    ensure!(status.success(), "{program}: {status}\n{}", cluster.logs());
+        .with_context(|| {
+            format!(
+                "failed to run {} (run `scripts/peers.sh long` to download it)",
+                python.display()
+            )
+        })?;
+    ensure!(
+        status.success(),
+        "{program} failed: {status}\n{}",
+        cluster.logs()
+    );
     cluster.down()
 }
 
 #[test]
-#[ignore = "fourteen thousand writes to two servers; scripts/test.sh long runs it"]
+#[ignore = "sends 14,000 writes to two servers; scripts/test.sh long runs it"]
 fn write_validation_matches_kube_apiserver() -> Result<()> {
     match folder(
         "TRIREME_KUBERNETES",
@@ -85,7 +94,7 @@ fn three_operators_install_unmodified() -> Result<()> {
 /// It speaks client-go's protobuf: leads by a Lease, lists and watches nodes, and marks each with a time for caches, which no
 /// controller of ours does.
 #[test]
-#[ignore = "needs Kubernetes' programs; scripts/test.sh long runs it"]
+#[ignore = "needs the Kubernetes binaries; scripts/test.sh long runs it"]
 fn client_go_controller_reconciles() -> Result<()> {
     const PROGRAM: &str = "kube-controller-manager";
     const TTL_ANNOTATION: &str = "node.alpha.kubernetes.io/ttl";
@@ -100,7 +109,7 @@ fn client_go_controller_reconciles() -> Result<()> {
         .arg(cluster.data().join("kubeconfig"))
         .spawn()?;
     let marked = || {
-        eventually("the node is marked", TIMEOUT, || {
+        eventually("the node is annotated", TIMEOUT, || {
             let node = kubectl.json(&["get", "node", "far"])?;
             ensure!(
                 node["metadata"]["annotations"][TTL_ANNOTATION] == "0",

@@ -121,7 +121,7 @@ fn each_alert_fires_only_for_its_scenario() -> Result<()> {
     let names: Vec<&str> = names.map(|(_, name)| name).collect();
     ensure!(
         names == SCENARIOS.map(|it| it.0),
-        "a trouble for each of {names:?}"
+        "every alert needs a scenario: {names:?}"
     );
     let cases = SCENARIOS.map(Some).into_iter().chain([None]).map(case);
     let tests = tempfile::NamedTempFile::new()?;
@@ -131,7 +131,7 @@ fn each_alert_fires_only_for_its_scenario() -> Result<()> {
         .args(["test", "rules"])
         .arg(tests.path())
         .output()
-        .context("promtool, which scripts/setup.sh test installs")?;
+        .context("failed to run promtool (install it with `scripts/setup.sh test`)")?;
     ensure!(
         output.status.success(),
         "{}{}",

@@ -43,12 +43,12 @@ pub fn check_namespace_scoping(shop: &Shop) -> Result<()> {
         let found = dashboard_get(admin, "traces?workload=payments")?.json()?;
         let id = found["found"][0]["trace"]
             .as_str()
-            .context("there is none")?;
+            .context("no trace found")?;
         for (client, wanted) in [(admin, 4), (ann, 3), (bob, 0)] {
             let spans = dashboard_get(client, &format!("trace?id={id}"))?.json()?;
             ensure!(
                 spans["found"].as_array().map(Vec::len) == Some(wanted),
-                "not {wanted}: {spans}"
+                "expected {wanted} spans: {spans}"
             );
         }
         Ok(())
@@ -60,7 +60,7 @@ pub fn check_local_relay_requires_token(link: &str) -> Result<()> {
     let parts = link
         .trim_start_matches("http://")
         .split_once("/dashboard/#token=");
-    let (host, secret) = parts.with_context(|| format!("{link:?} is no link"))?;
+    let (host, secret) = parts.with_context(|| format!("{link:?} is not a dashboard link"))?;
     let right = format!("Bearer {secret}");
     for (header, code) in [
         (("accept", "*/*"), 401),

@@ -7,7 +7,7 @@ use serde_json::Value;
 use crate::{Shop, TIMEOUT};
 
 pub fn top(shop: &Shop) -> Result<()> {
-    eventually("figures of every route", TIMEOUT, || {
+    eventually("every route has metrics", TIMEOUT, || {
         let top: Value = serde_json::from_str(&shop.trireme("mesh top -n shop -o json")?)?;
         let route = |field: &str, value: Value| {
             let mut routes = top["routes"].as_array().into_iter().flatten();

@@ -112,7 +112,7 @@ impl Shop {
             .arg(self.kubectl.command(&[]).get_program())
             .env("KUBECONFIG", self.kubectl.kubeconfig())
             .status()?;
-        ensure!(toured.success(), "tour.py: {toured}");
+        ensure!(toured.success(), "tour.py failed: {toured}");
         Ok(())
     }
 }
@@ -126,7 +126,7 @@ fn here() -> &'static Path {
 fn reserve_low_cluster_ids() -> Result<()> {
     let script = "seq -f 'address add 10.89.%g.1/32 dev lo' 199 | ip -batch -";
     let status = Command::new("sh").args(["-c", script]).status()?;
-    ensure!(status.success(), "{script}: {status}");
+    ensure!(status.success(), "{script} failed: {status}");
     Ok(())
 }
 

@@ -56,7 +56,9 @@ impl Prometheus {
         let mut targets = Vec::new();
         for name in ["server-1", "server-2", "server-3"] {
             let machine = shop.cluster.machine(name)?;
-            let address = machine["address"].as_str().context("an address")?;
+            let address = machine["address"]
+                .as_str()
+                .context("machine has no address")?;
             targets.push(json!({"targets": [format!("{address}:6443")]}));
         }
         let api = targets[0]["targets"].clone();
@@ -81,7 +83,7 @@ impl Prometheus {
             .current_dir(&directory)
             .stderr(File::create(&log)?)
             .spawn()
-            .context("prometheus, which scripts/setup.sh test installs")?;
+            .context("failed to start prometheus (install it with `scripts/setup.sh test`)")?;
         Ok(Prometheus {
             _process: Running(process),
             log,
@@ -114,7 +116,10 @@ impl Prometheus {
         eventually(query, TIMEOUT, || {
             let found = self.series(query)?;
             let is_named = |it: &Value| labels.iter().all(|label| it[label].is_string());
-            ensure!(found.iter().any(is_named), "{labels:?} in {found:?}");
+            ensure!(
+                found.iter().any(is_named),
+                "expected labels {labels:?} in {found:?}"
+            );
             Ok(())
         })
         .map(drop)
@@ -122,7 +127,7 @@ impl Prometheus {
 
     /// Every query has a line to draw, with the labels that its legend names; the variables are filled in as Grafana would.
     pub fn check_panels(&self) -> Result<()> {
-        eventually("all targets are read", TIMEOUT, || {
+        eventually("all targets are scraped", TIMEOUT, || {
             let read = self.series("max_over_time(up[1h]) == 1")?;
             ensure!(read.len() == self.targets, "{}", self.api_get("targets")?);
             Ok(())
@@ -132,7 +137,8 @@ impl Prometheus {
             let query = variable["query"].as_str().unwrap_or_default();
             let inner = query.strip_prefix("label_values(");
             let inner = inner.and_then(|it| it.strip_suffix(')')?.split_once(", "));
-            let (series, label) = inner.with_context(|| format!("{query} is not understood"))?;
+            let (series, label) =
+                inner.with_context(|| format!("unsupported variable query: {query}"))?;
             self.wait_for_series(series, &[label])?;
         }
         for panel in items(&dashboard["panels"]).filter(|it| it["type"] != "row") {
@@ -153,7 +159,7 @@ impl Prometheus {
 
     /// A route of web fails and a host of payments is ejected, while all servers are there.
     pub fn check_alerts(&self) -> Result<()> {
-        eventually("the rules see the shop as it is", TIMEOUT, || {
+        eventually("the expected alerts are active", TIMEOUT, || {
             let groups = self.api_get("rules")?;
             let rules = || items(&groups["groups"]).flat_map(|it| items(&it["rules"]));
             ensure!(rules().all(|it| it["health"] == "ok"), "{groups}");
@@ -219,7 +225,10 @@ pub fn check_referenced_series_exist(shop: &Shop) -> Result<()> {
             "only {named:?} were found"
         );
         let absent: Vec<_> = named.difference(&served).collect();
-        ensure!(absent.is_empty(), "nothing serves {absent:?}");
+        ensure!(
+            absent.is_empty(),
+            "these metrics are not exported: {absent:?}"
+        );
     }
     Ok(())
 }

@@ -162,7 +162,7 @@ def a_certificate_signs_in_and_serves_no_other_site(page):
     page.sees("body", "istio_requests_total")
     assert page.value("origin") == "null" and not page.value(opens)
     page.value(f"location.href = '{FIRST}{pod}'")
-    page.sees("body", "does not count for requests of other sites")
+    page.sees("body", "not accepted for cross-site browser requests")
 
 
 def thousands_of_rows_are_a_few_elements(page):

@@ -67,7 +67,7 @@ pub fn all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
     let data = PathBuf::from(
         cluster.machine(NODE)?["data"]
             .as_str()
-            .context("a directory")?,
+            .context("machine has no data directory")?,
     );
     let older = Driver {
         version: "v1beta1",
@@ -107,7 +107,10 @@ pub fn all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
     let _serving = newer.serve(&data)?;
     cluster.replace(NODE, &e2e::cluster::trireme()?, Signal::SIGKILL)?;
     kubectl.ok(&["delete", "pod", "both"])?;
-    ensure!(prepared() == 1, "the other pod still has it");
+    ensure!(
+        prepared() == 1,
+        "the claim must stay prepared for the other pod"
+    );
     set_error("the card is hot");
     kubectl.ok(&["delete", "pod", "one", "--wait=false"])?;
     wait_for_description(

@@ -28,7 +28,7 @@ fn pods_get_devices_from_plugins_and_dra() -> Result<()> {
             registry.host()
         ),
     )?;
-    let registries = registries.to_str().context("a path that is text")?;
+    let registries = registries.to_str().context("path is not valid UTF-8")?;
     let cluster = Cluster::up(&["--servers", "1", "--nodes", "2", "--registries", registries])?;
     let kubectl = cluster.kubectl(KUBECTL)?;
     let all = || -> Result<()> {
@@ -127,7 +127,7 @@ fn wait_for_device_counts(
     capacity: &str,
     allocatable: &str,
 ) -> Result<()> {
-    let what = format!("{node} has {capacity} devices, {allocatable} of them for pods");
+    let what = format!("{node} has {capacity} devices, {allocatable} allocatable");
     eventually(&what, TIMEOUT, || {
         let status = &kubectl.json(&["get", "node", node])?["status"];
         let found = ["capacity", "allocatable"].map(|list| &status[list]["example.com/null"]);
@@ -163,13 +163,16 @@ fn check_allocation(kubectl: &Kubectl, image: &str) -> Result<()> {
     let seen = kubectl.ok(&["exec", "first", "--", "sh", "-c", &script])?;
     // The numbers of /dev/null, and the sockets of this node's plugins.
     ensure!(seen.starts_with("crw") && seen.contains("1,   3"), "{seen}");
-    ensure!(seen.contains("kubelet.sock"), "the mount: {seen}");
+    ensure!(
+        seen.contains("kubelet.sock"),
+        "the plugin's mount is missing: {seen}"
+    );
     let text = plugin_log(kubectl)?;
     ensure!(text.contains(&format!("ready: {device}")), "{text}");
 
     // One is left on this node.
     kubectl.apply(&pod("too-much", image, "null", 2, &here))?;
-    eventually("it waits", TIMEOUT, || {
+    eventually("the pod is unschedulable", TIMEOUT, || {
         let events = kubectl.ok(&["describe", "pod", "too-much"])?;
         ensure!(events.contains("Insufficient example.com/null"), "{events}");
         Ok(())
@@ -186,7 +189,7 @@ fn check_agent_restart(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Res
     eventually("the plugin registers again", TIMEOUT, || {
         let text = plugin_log(kubectl)?;
         let forgotten = text.split("the node has forgotten").nth(1);
-        let again = forgotten.context("it is not forgotten")?;
+        let again = forgotten.context("the plugin did not notice the restart")?;
         ensure!(again.contains("is registered"), "{text}");
         Ok(())
     })?;
@@ -194,10 +197,10 @@ fn check_agent_restart(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Res
     let here = format!("  nodeSelector: {{kubernetes.io/hostname: {NODE}}}\n");
     kubectl.apply(&pod("second", image, "null", 1, &here))?;
     let second = allocated_devices(kubectl, "second")?;
-    ensure!(first != second, "both have {first}");
+    ensure!(first != second, "both pods were allocated {first}");
     ensure!(
         allocated_devices(kubectl, "first")? == first,
-        "the first one keeps its"
+        "the first pod lost its device"
     );
     kubectl.ok(&["delete", "pod", "second", "--now"])?;
     Ok(())
@@ -246,7 +249,7 @@ fn check_admission_failures(kubectl: &Kubectl, image: &str, devices: &DeviceFile
     ] {
         let message =
             format!("Pod was rejected: Allocate failed due to {cause}, which is unexpected");
-        eventually(&format!("{pod} is refused"), TIMEOUT, || {
+        eventually(&format!("{pod} is rejected"), TIMEOUT, || {
             let status = &kubectl.json(&["get", "pod", pod])?["status"];
             ensure!(
                 status["phase"] == "Failed" && status["reason"] == "UnexpectedAdmissionError",

@@ -47,7 +47,7 @@ fn expect_in_pods_cgroup(fixture: &Fixture, script: &str, expected: &str) -> Res
     println!("{script}: {printed}");
     ensure!(
         printed == expected,
-        "{script}: {printed}, and not {expected}"
+        "{script} printed {printed}, expected {expected}"
     );
     Ok(())
 }

@@ -45,7 +45,7 @@ impl Fixture {
                 .arg(&data),
             &scratch.path().join("server.log"),
         )?;
-        let (token, _) = eventually("the server makes a token", TIMEOUT, || {
+        let (token, _) = eventually("the server issues a join token", TIMEOUT, || {
             output(
                 Command::new(trireme()?)
                     .args(["token", "create", "--data"])
@@ -54,7 +54,7 @@ impl Fixture {
         })?;
         let kubectl = Kubectl::new("1.37", &data.join("kubeconfig"), scratch.path())?;
         for gateway in [EGRESS, "deployment/istio-ingressgateway"] {
-            eventually("a gateway rests", TIMEOUT, || {
+            eventually("the gateway is scaled to zero", TIMEOUT, || {
                 kubectl.ok(&["scale", MESH, gateway, "--replicas=0"])
             })?;
         }
@@ -94,7 +94,9 @@ impl Fixture {
             spec["containers"] = json!([{}]);
         }
         for container in spec["containers"].as_array_mut().context("containers")? {
-            let fields = container.as_object_mut().context("a container")?;
+            let fields = container
+                .as_object_mut()
+                .context("container is not an object")?;
             fields.entry("name").or_insert("main".into());
             fields.entry("command").or_insert(json!(["sleep", "9999"]));
             fields.insert("image".to_owned(), self.image.as_str().into());
@@ -164,7 +166,7 @@ impl Fixture {
         let printed = self.exec(target, script)?;
         ensure!(
             printed == expected,
-            "in {target}, {script} printed {printed:?} and not {expected:?}"
+            "in {target}, {script} printed {printed:?}, expected {expected:?}"
         );
         Ok(())
     }
@@ -194,7 +196,10 @@ impl Fixture {
         let found = self
             .machine
             .run("cat /proc/$(pidof trireme-proxy)/attr/current")?;
-        ensure!(found.starts_with(by), "the gateway has {found}");
+        ensure!(
+            found.starts_with(by),
+            "the gateway has unexpected profile or label {found}"
+        );
         self.kubectl
             .ok(&["scale", MESH, EGRESS, "--replicas=0"])
             .map(drop)
@@ -210,7 +215,7 @@ impl Fixture {
     /// Deletes all pods; no mount and no cgroup of theirs may stay.
     pub fn clear(&self) -> Result<()> {
         self.delete(&["--all"])?;
-        eventually("nothing of the pods is left", TIMEOUT, || {
+        eventually("all pod resources are cleaned up", TIMEOUT, || {
             let left = self.machine.run(&format!(
                 "grep {DATA}/ /proc/mounts || true; find /sys/fs/cgroup -type d -name 'pod*-*'; ls {DATA}/pods"
             ))?;

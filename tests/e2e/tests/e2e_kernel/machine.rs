@@ -46,7 +46,7 @@ impl Drop for Process {
 pub fn output(command: &mut Command) -> Result<String> {
     let output = command.output().with_context(|| format!("{command:?}"))?;
     let printed = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{command:?}: {printed}");
+    ensure!(output.status.success(), "{command:?} failed: {printed}");
     Ok(String::from_utf8(output.stdout)?.trim().to_owned())
 }
 
@@ -127,7 +127,7 @@ impl Machine {
             .with_context(|| script.to_owned())?;
         let response = String::from_utf8_lossy(&response);
         let printed = response.strip_prefix("0\n");
-        let printed = printed.with_context(|| format!("{script}\nended with {response}"))?;
+        let printed = printed.with_context(|| format!("{script}\nfailed with {response}"))?;
         Ok(printed.trim().to_owned())
     }
 

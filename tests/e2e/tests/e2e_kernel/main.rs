@@ -17,7 +17,7 @@ use fixture::Fixture;
 type Part = (&'static str, fn(&Fixture) -> Result<()>);
 
 #[test]
-#[ignore = "boots a kernel in an emulator: minutes"]
+#[ignore = "boots a kernel in an emulator, which takes minutes"]
 fn with_apparmor() -> Result<()> {
     let parts: [Part; 3] = [
         ("AppArmor", apparmor::all),
@@ -28,7 +28,7 @@ fn with_apparmor() -> Result<()> {
 }
 
 #[test]
-#[ignore = "boots a kernel in an emulator: minutes"]
+#[ignore = "boots a kernel in an emulator, which takes minutes"]
 fn with_selinux() -> Result<()> {
     run_on_emulated_node(
         "lsm=selinux",

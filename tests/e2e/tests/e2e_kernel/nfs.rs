@@ -34,7 +34,7 @@ fn expect_mount_count(fixture: &Fixture, count: usize) -> Result<()> {
     let found = fixture.machine.run(MOUNTS)?;
     ensure!(
         found == count.to_string(),
-        "{found} volumes are mounted, and not {count}"
+        "{found} volumes are mounted, expected {count}"
     );
     Ok(())
 }
@@ -74,7 +74,7 @@ fn shared(fixture: &Fixture) -> Result<()> {
 
 fn wait_for_mount_failure(fixture: &Fixture, pod: &str, expected: &str) -> Result<()> {
     let selector = format!("--field-selector=reason=FailedMount,involvedObject.name={pod}");
-    let (events, _) = eventually(&format!("{pod} tells why it waits"), TIMEOUT, || {
+    let (events, _) = eventually(&format!("{pod} reports why it is waiting"), TIMEOUT, || {
         // The watch ends by its limit; until then it costs nothing.
         let watch = [
             "get",
@@ -104,7 +104,7 @@ fn unreachable(fixture: &Fixture) -> Result<()> {
     output(std::process::Command::new("nft").arg(silence))?;
     fixture.create("silent", mounting(export(GATEWAY, "/srv")))?;
     fixture.start("meanwhile", json!({}))?;
-    wait_for_mount_failure(fixture, "silent", "the server has not answered")?;
+    wait_for_mount_failure(fixture, "silent", "the server did not respond")?;
     fixture.delete(&["silent", "meanwhile"])?;
     expect_mount_count(fixture, 1)
 }

@@ -48,7 +48,10 @@ fn without_types_for_containers(fixture: &Fixture) -> Result<()> {
         "asks",
         json!({"securityContext": {"seLinuxOptions": {"level": "s0:c1"}}}),
     )?;
-    fixture.expect_create_error("asks", "the node's policy has nothing for containers")?;
+    fixture.expect_create_error(
+        "asks",
+        "the node's SELinux policy does not support containers",
+    )?;
     name_types(fixture, "container_t")?;
     fixture.wait_until_ready("asks")?;
     fixture.expect_confinement("asks", &format!("{CONTAINER}:s0:c1"))
@@ -96,7 +99,7 @@ fn distinct_levels(fixture: &Fixture) -> Result<String> {
     fixture.expect_failure("owner", "cat /host/file", DENIED)?;
     fixture.expect_output("owner/privileged", "cat /host/file", "host")?;
     set_word(fixture, "second")?;
-    eventually("the new word can be read", TIMEOUT, || {
+    eventually("the updated ConfigMap is readable", TIMEOUT, || {
         fixture.expect_output("owner", "cat /settings/word", "second")
     })?;
 
@@ -104,7 +107,7 @@ fn distinct_levels(fixture: &Fixture) -> Result<String> {
     let other = fixture.exec("stranger", "cat /proc/1/attr/current")?;
     ensure!(other.starts_with(CONTAINER) && other != label, "{other}");
     fixture.expect_failure("stranger", "cat /theirs/x", DENIED)?;
-    println!("stranger: {other}, and is refused the files of owner");
+    println!("stranger has label {other} and is denied access to the files of owner");
     Ok(level.to_owned())
 }
 
@@ -144,7 +147,10 @@ fn explicit_labels(fixture: &Fixture, level_of_owner: &str) -> Result<()> {
         "unknown",
         json!({"securityContext": {"seLinuxOptions": {"type": "absent_t", "level": "s0"}}}),
     )?;
-    fixture.expect_create_error("unknown", "knows no label system_u:system_r:absent_t:s0")
+    fixture.expect_create_error(
+        "unknown",
+        "label system_u:system_r:absent_t:s0 is not valid",
+    )
 }
 
 /// What a volume holds goes to the pod that has it now; what a link in it leads to does not.

@@ -124,7 +124,7 @@ fn all(runner: &mut ManualRunner) -> Result<()> {
     let names = MACHINES.map(|(name, _)| name);
     let read = |name: &str| Page::read(name, &names);
     runner.run_blocks(&read("getting-started/installation.md")?.part("Create the cluster")?)?;
-    runner.wait_until_healthy("the cluster serves", 3)?;
+    runner.wait_until_healthy("the cluster is healthy", 3)?;
     let kubectl = "KUBECONFIG=/var/lib/trireme/server/kubeconfig";
     ensure!(
         runner
@@ -152,12 +152,17 @@ fn all(runner: &mut ManualRunner) -> Result<()> {
     std::fs::write(&kubeconfig, &copy)?;
     let kubectl = Kubectl::new("1.37", &kubeconfig, scratch.path())?;
     kubectl.account_with_secret("robot")?;
-    let (given, _) = eventually("the secret is filled", TIMEOUT, || secret(&kubectl))?;
+    let (given, _) = eventually("the token Secret is populated", TIMEOUT, || {
+        secret(&kubectl)
+    })?;
     for (step, block) in certificates.part("CA rotation")?.iter().enumerate() {
         runner.run_block(block)?;
-        runner.wait_until_healthy(&format!("step {step} to another authority"), 3)?;
+        runner.wait_until_healthy(
+            &format!("the cluster is healthy after CA rotation step {step}"),
+            3,
+        )?;
         if step == 0 {
-            eventually("the token comes with the new authority", TIMEOUT, || {
+            eventually("the token Secret has the new CA", TIMEOUT, || {
                 let now = secret(&kubectl)?;
                 ensure!(now.0 == given.0 && now.1 != given.1, "{now:?}");
                 Ok(())
@@ -186,7 +191,7 @@ fn all(runner: &mut ManualRunner) -> Result<()> {
                 script: block.script.clone(),
             };
             runner.run_block(&one)?;
-            runner.wait_until_healthy(&format!("{machine} goes on with the new program"), 3)?;
+            runner.wait_until_healthy(&format!("{machine} runs the new binary"), 3)?;
         }
     }
 
@@ -196,7 +201,7 @@ fn all(runner: &mut ManualRunner) -> Result<()> {
     runner.rack.cut_power("n1")?;
     runner.rack.power_on("n1")?;
     runner.rack.power_on("s2")?;
-    runner.wait_until_healthy("all are back", 3)?;
+    runner.wait_until_healthy("all machines are back", 3)?;
 
     let recovery = read("operations/backup-and-disaster-recovery.md")?;
     runner.run_blocks(&recovery.part("Take a backup")?)?;
@@ -204,17 +209,17 @@ fn all(runner: &mut ManualRunner) -> Result<()> {
     runner.rack.new_disk("s3")?;
     runner.rack.power_on("s3")?;
     runner.run_blocks(&recovery.part("Replace a server")?)?;
-    runner.wait_until_healthy("another machine took s3's place", 3)?;
+    runner.wait_until_healthy("a new machine has replaced s3", 3)?;
     runner.rack.cut_power("s2")?;
     runner.rack.cut_power("s3")?;
     runner.run_blocks(&recovery.part("Recover from quorum loss")?)?;
-    runner.wait_until_healthy("s1 goes on alone", 1)?;
+    runner.wait_until_healthy("s1 runs as a single-server cluster", 1)?;
     runner.rack.run(
         "s1",
         "systemctl stop trireme-server; rm -r /var/lib/trireme/server",
     )?;
     runner.run_blocks(&recovery.part("Restore a backup")?)?;
-    runner.wait_until_healthy("what was saved is there", 1)?;
+    runner.wait_until_healthy("the cluster is restored from the backup", 1)?;
 
     // The other servers, and then the years: certificates last for one.
     let machines = read("getting-started/installation.md")?.part("Create the cluster")?;
@@ -228,7 +233,7 @@ fn all(runner: &mut ManualRunner) -> Result<()> {
         script: token,
     })?;
     runner.run_block(&machines[1])?;
-    runner.wait_until_healthy("three servers again", 3)?;
+    runner.wait_until_healthy("the cluster has three servers again", 3)?;
     for day in [330, 370, 1200] {
         runner.day = day;
         for (name, _) in MACHINES {
@@ -238,16 +243,26 @@ fn all(runner: &mut ManualRunner) -> Result<()> {
             );
             runner.rack.run(name, &restart)?;
         }
-        runner.wait_until_healthy(&format!("a restart on day {day}"), 3)?;
+        runner.wait_until_healthy(
+            &format!("the cluster is healthy after a restart on day {day}"),
+            3,
+        )?;
         let then = SystemTime::now() + Duration::from_secs(u64::from(day) * 24 * 3600);
         for (machine, path) in [("s2", "server/tls/server.pem"), ("n1", "node/tls/node.pem")] {
-            eventually(&format!("day {day}: {machine} renews"), TIMEOUT, || {
-                let script = format!("cat /var/lib/trireme/{path}");
-                let pem = runner.rack.run(machine, &script)?;
-                let expires_at = trireme_identity::Validity::of(&pem)?.ends;
-                ensure!(expires_at > then, "it ends at {expires_at:?}");
-                Ok(())
-            })?;
+            eventually(
+                &format!("day {day}: {machine} renews its certificate"),
+                TIMEOUT,
+                || {
+                    let script = format!("cat /var/lib/trireme/{path}");
+                    let pem = runner.rack.run(machine, &script)?;
+                    let expires_at = trireme_identity::Validity::of(&pem)?.ends;
+                    ensure!(
+                        expires_at > then,
+                        "the certificate expires at {expires_at:?}"
+                    );
+                    Ok(())
+                },
+            )?;
         }
     }
     Ok(())

@@ -37,13 +37,17 @@ impl Page {
                     .collect();
                 ensure!(
                     first.starts_with("# on ") && !machines.is_empty(),
-                    "{name}: {first:?}"
+                    "{name}: block does not start with `# on MACHINE`: {first:?}"
                 );
                 let block = Block {
                     machines,
                     script: whole[1..].join("\n"),
                 };
-                parts.last_mut().context("a part")?.1.push(block);
+                parts
+                    .last_mut()
+                    .context("block is outside any section")?
+                    .1
+                    .push(block);
             }
         }
         Ok(Page { parts })
@@ -52,8 +56,8 @@ impl Page {
     /// The commands below one heading.
     pub fn part(&self, title: &str) -> Result<Vec<Block>> {
         let found = self.parts.iter().find(|(own, _)| own == title);
-        let (_, blocks) = found.with_context(|| format!("no part {title:?}"))?;
-        ensure!(!blocks.is_empty(), "{title:?} has no commands");
+        let (_, blocks) = found.with_context(|| format!("section {title:?} not found"))?;
+        ensure!(!blocks.is_empty(), "section {title:?} has no commands");
         Ok(blocks.clone())
     }
 }

@@ -58,7 +58,7 @@ fn input_stays_open(cluster: &Cluster) -> Result<()> {
         let output = kubectl.with_input(&["attach", "-i", "balanced"], &line)?;
         ensure!(output.status.success(), "{output:?}");
         all += &line;
-        eventually("the container has read it", TIMEOUT, || {
+        eventually("the container echoes the input", TIMEOUT, || {
             let log = kubectl.ok(&["logs", "balanced"])?;
             ensure!(log == all, "{log:?}");
             Ok(())
@@ -74,14 +74,20 @@ fn health_checks(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
         let machine = cluster.machine(node)?;
         let address = format!(
             "{}:{port}",
-            machine["address"].as_str().context("an address")?
+            machine["address"]
+                .as_str()
+                .context("machine has no address")?
         );
         let address: SocketAddr = address.parse().context(address)?;
-        eventually(&format!("{address} answers {wanted:?}"), TIMEOUT, || {
-            let status = http::get(address, node, "/version", &[]).map(|it| it.status);
-            ensure!(status.as_ref().ok() == wanted.as_ref(), "{status:?}");
-            Ok(())
-        })
+        eventually(
+            &format!("{address} responds with {wanted:?}"),
+            TIMEOUT,
+            || {
+                let status = http::get(address, node, "/version", &[]).map(|it| it.status);
+                ensure!(status.as_ref().ok() == wanted.as_ref(), "{status:?}");
+                Ok(())
+            },
+        )
     };
     expect_status("node-1", health, Some(200))?;
     expect_status("node-2", health, Some(503))?;

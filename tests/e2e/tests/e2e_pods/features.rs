@@ -54,7 +54,7 @@ fn run_and_remove(kubectl: &Kubectl, image: &str) -> Result<()> {
 
 fn wait_for_termination(kubectl: &Kubectl, name: &str) -> Result<String> {
     let mut last = String::new();
-    eventually(&format!("{name} has ended"), TIMEOUT, || {
+    eventually(&format!("{name} has terminated"), TIMEOUT, || {
         last = status_column(kubectl, name)?;
         let has_ended = matches!(&*last, "Completed" | "Error" | "OOMKilled" | "AppArmor");
         ensure!(has_ended, "{last}");
@@ -123,7 +123,7 @@ fn unenforceable_apparmor(kubectl: &Kubectl, image: &str) -> Result<()> {
 fn secret_token(kubectl: &Kubectl) -> Result<()> {
     kubectl.account_with_secret("robot")?;
     let mut token = String::new();
-    eventually("the secret holds a token", TIMEOUT, || {
+    eventually("the Secret contains a token", TIMEOUT, || {
         let template = "-o=go-template={{.data.token | base64decode}}";
         token = kubectl.ok(&["get", "secret", "robot", template])?;
         Ok(())
@@ -139,8 +139,10 @@ fn secret_token(kubectl: &Kubectl) -> Result<()> {
         "{text}"
     );
     kubectl.ok(&["delete", "serviceaccount", "robot"])?;
-    eventually("the secret goes with its account", TIMEOUT, || {
-        kubectl.fails(&["get", "secret", "robot"]).map(drop)
-    })?;
+    eventually(
+        "the Secret is deleted with its ServiceAccount",
+        TIMEOUT,
+        || kubectl.fails(&["get", "secret", "robot"]).map(drop),
+    )?;
     Ok(())
 }

@@ -89,7 +89,7 @@ pub fn check_enforced(kubectl: &Kubectl, image: &str) -> Result<()> {
             Ok(())
         })?;
     }
-    eventually("a way to run that no node has", TIMEOUT, || {
+    eventually("the unknown runtime handler is reported", TIMEOUT, || {
         let description = kubectl.ok(&["describe", "pod", "runs-otherwise"])?;
         ensure!(
             description.contains("no runtime for \"unknown\" is configured"),

@@ -33,7 +33,7 @@ fn pods_run_as_specified() -> Result<()> {
             closed.host()
         ),
     )?;
-    let registries = registries.to_str().context("a path that is text")?;
+    let registries = registries.to_str().context("path is not valid UTF-8")?;
     let size = ["--servers", "1", "--nodes", "2", "--registries", registries];
     let mut cluster = Cluster::up(&size)?;
     let kubectl = cluster.kubectl(KUBECTL)?;
@@ -76,12 +76,14 @@ fn drop_forwarded_traffic(cluster: &Cluster) -> Result<()> {
     let rules = "add table ip filter; add chain ip filter FORWARD { type filter hook forward priority 0; policy drop; }";
     for node in ["node-1", "node-2"] {
         let namespace = cluster.machine(node)?["namespace"].clone();
-        let namespace = namespace.as_str().context("a namespace")?;
+        let namespace = namespace
+            .as_str()
+            .context("machine has no network namespace")?;
         let status = std::process::Command::new("nsenter")
             .arg(format!("--net={namespace}"))
             .args(["nft", rules])
             .status()?;
-        ensure!(status.success(), "nft on {node}: {status}");
+        ensure!(status.success(), "nft failed on {node}: {status}");
     }
     Ok(())
 }
@@ -113,7 +115,7 @@ fn status_column(kubectl: &Kubectl, pod: &str) -> Result<String> {
     Ok(line
         .split_whitespace()
         .nth(2)
-        .context("a status")?
+        .context("output has no STATUS column")?
         .to_owned())
 }
 
@@ -130,7 +132,7 @@ fn pulls(kubectl: &Kubectl, image: &str, private: &str, host: &str) -> Result<()
 
     // Without the secret: the registry's words. With it: it runs.
     kubectl.apply(&pod("denied", private, "sleep 1000", ""))?;
-    eventually("an unpullable image is shown", TIMEOUT, || {
+    eventually("the unauthorized pull is reported", TIMEOUT, || {
         let status = status_column(kubectl, "denied")?;
         ensure!(
             status == "ErrImagePull" || status == "ImagePullBackOff",
@@ -140,7 +142,7 @@ fn pulls(kubectl: &Kubectl, image: &str, private: &str, host: &str) -> Result<()
         ensure!(
             events.to_lowercase().contains("unauthorized")
                 || events.to_lowercase().contains("authentication required"),
-            "the registry's words: {events}"
+            "the registry's error is missing: {events}"
         );
         Ok(())
     })?;
@@ -163,7 +165,7 @@ fn pulls(kubectl: &Kubectl, image: &str, private: &str, host: &str) -> Result<()
 
     let missing = image.replace("busybox:v1", "absent:v9");
     kubectl.apply(&pod("absent", &missing, "sleep 1000", ""))?;
-    eventually("a missing image is shown", TIMEOUT, || {
+    eventually("the missing image is reported", TIMEOUT, || {
         let events = kubectl.ok(&["describe", "pod", "absent"])?;
         ensure!(
             events.contains("ImagePullBackOff") || events.contains("ErrImagePull"),
@@ -173,7 +175,7 @@ fn pulls(kubectl: &Kubectl, image: &str, private: &str, host: &str) -> Result<()
             events.contains("unknown")
                 || events.contains("not found")
                 || events.contains("NAME_UNKNOWN"),
-            "the registry's words: {events}"
+            "the registry's error is missing: {events}"
         );
         Ok(())
     })?;
@@ -221,12 +223,15 @@ spec:
     ])?;
     ensure!(
         page == "made by init\n",
-        "over the shared loopback: {page:?}"
+        "unexpected response over the shared loopback: {page:?}"
     );
     let names = ["server", "client"]
         .map(|container| kubectl.ok(&["exec", "shares", "-c", container, "--", "hostname"]));
     for name in names {
-        ensure!(name?.trim() == "shares", "the host name is the pod's");
+        ensure!(
+            name?.trim() == "shares",
+            "the hostname must be the pod name"
+        );
     }
     let file = kubectl.ok(&[
         "exec",
@@ -302,7 +307,7 @@ fn sysctls(kubectl: &Kubectl, image: &str) -> Result<()> {
 
     let before = std::fs::read_to_string("/proc/sys/kernel/panic_on_oops")?;
     kubectl.apply(&with_sysctl("others", "kernel.panic_on_oops"))?;
-    eventually("the node refuses the pod", TIMEOUT, || {
+    eventually("the node rejects the pod", TIMEOUT, || {
         let status = status_column(kubectl, "others")?;
         ensure!(status == "SysctlForbidden", "{status}");
         Ok(())
@@ -310,7 +315,7 @@ fn sysctls(kubectl: &Kubectl, image: &str) -> Result<()> {
     let after = std::fs::read_to_string("/proc/sys/kernel/panic_on_oops")?;
     ensure!(
         before == after,
-        "the machine's setting: {before:?} {after:?}"
+        "the host's sysctl changed from {before:?} to {after:?}"
     );
 
     let output = kubectl.with_input(&["apply", "-f", "-"], &with_sysctl("escapes", "/etc/motd"))?;
@@ -339,7 +344,7 @@ spec:
   terminationGracePeriodSeconds: 1
 "
     ))?;
-    eventually("it runs and is not ready", TIMEOUT, || {
+    eventually("the pod is running but not ready", TIMEOUT, || {
         let line = kubectl.ok(&["get", "pod", "probed", "--no-headers"])?;
         ensure!(line.contains("0/1") && line.contains("Running"), "{line}");
         Ok(())
@@ -347,14 +352,18 @@ spec:
     kubectl.ok(&["exec", "probed", "--", "sh", "-c", "echo > /tmp/ready"])?;
     wait_until_ready(kubectl, "probed")?;
     kubectl.ok(&["exec", "probed", "--", "sh", "-c", "busybox rm /tmp/alive"])?;
-    eventually("a failing liveness probe restarts it", TIMEOUT, || {
-        let object = kubectl.json(&["get", "pod", "probed"])?;
-        let restarts = object["status"]["containerStatuses"][0]["restartCount"].as_u64();
-        ensure!(restarts >= Some(1), "{restarts:?}");
-        let events = kubectl.ok(&["describe", "pod", "probed"])?;
-        ensure!(events.contains("Liveness probe failed"), "{events}");
-        Ok(())
-    })?;
+    eventually(
+        "a failing liveness probe restarts the container",
+        TIMEOUT,
+        || {
+            let object = kubectl.json(&["get", "pod", "probed"])?;
+            let restarts = object["status"]["containerStatuses"][0]["restartCount"].as_u64();
+            ensure!(restarts >= Some(1), "{restarts:?}");
+            let events = kubectl.ok(&["describe", "pod", "probed"])?;
+            ensure!(events.contains("Liveness probe failed"), "{events}");
+            Ok(())
+        },
+    )?;
     kubectl.ok(&["delete", "pod", "probed", "--now"])?;
     Ok(())
 }
@@ -405,7 +414,7 @@ spec:
     ] {
         ensure!(
             environment.contains(expected),
-            "{expected} in {environment}"
+            "expected {expected} in {environment}"
         );
     }
     let read = |file: &str| {
@@ -417,11 +426,17 @@ spec:
             &format!("/etc/all/{file}"),
         ])
     };
-    ensure!(read("colour")? == "blue", "the ConfigMap's file");
-    ensure!(read("word")? == "sesame", "the Secret's file");
+    ensure!(
+        read("colour")? == "blue",
+        "unexpected content in the ConfigMap file"
+    );
+    ensure!(
+        read("word")? == "sesame",
+        "unexpected content in the Secret file"
+    );
     ensure!(
         read("labels")?.contains("tier=\"front\""),
-        "the downward API's file"
+        "unexpected content in the downward API file"
     );
     kubectl.ok(&[
         "patch",
@@ -440,7 +455,7 @@ spec:
         "    image:",
         "    envFrom: [{configMapRef: {name: nowhere}}]\n    image:",
     ))?;
-    eventually("a missing ConfigMap is named", TIMEOUT, || {
+    eventually("the missing ConfigMap is reported", TIMEOUT, || {
         let status = status_column(kubectl, "unresolved")?;
         ensure!(status == "CreateContainerConfigError", "{status}");
         let described = kubectl.ok(&["describe", "pod", "unresolved"])?;
@@ -465,12 +480,15 @@ fn exec(kubectl: &Kubectl, image: &str) -> Result<()> {
         "-c",
         "echo out; echo err >&2; exit 7",
     ])?;
-    ensure!(output.stdout == b"out\n", "standard output: {output:?}");
+    ensure!(output.stdout == b"out\n", "unexpected stdout: {output:?}");
     ensure!(
         String::from_utf8_lossy(&output.stderr).starts_with("err\n"),
-        "standard error: {output:?}"
+        "unexpected stderr: {output:?}"
     );
-    ensure!(output.status.code() == Some(7), "the exit code: {output:?}");
+    ensure!(
+        output.status.code() == Some(7),
+        "unexpected exit code: {output:?}"
+    );
     let echoed = kubectl.with_input(&["exec", "-i", "shell", "--", "cat"], "through and back")?;
     ensure!(echoed.stdout == b"through and back", "{echoed:?}");
     // With a terminal: script(1) gives kubectl one.
@@ -492,11 +510,11 @@ fn exec(kubectl: &Kubectl, image: &str) -> Result<()> {
         .env_remove("KUBECONFIG")
         .stdin(Stdio::null())
         .output()
-        .context("script(1), of util-linux")?;
+        .context("failed to run script(1) from util-linux")?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     ensure!(
         text.contains("yes\r\n"),
-        "a terminal ends lines with CR LF: {text:?}"
+        "expected CRLF line endings from a TTY: {text:?}"
     );
     kubectl.ok(&["delete", "pod", "shell", "--now"])?;
     Ok(())
@@ -588,7 +606,7 @@ spec: {type: ExternalName, externalName: pages.default.svc.cluster.local}
             String::from_utf8_lossy(&output.stderr)
         );
         let text = String::from_utf8(output.stdout)?;
-        ensure!(text.starts_with("HTTP/1."), "answered {text:?}");
+        ensure!(text.starts_with("HTTP/1."), "unexpected response {text:?}");
         Ok(text.lines().last().unwrap_or("").to_owned())
     };
     for name in [
@@ -601,7 +619,7 @@ spec: {type: ExternalName, externalName: pages.default.svc.cluster.local}
         eventually(&format!("http://{name}/ answers"), TIMEOUT, || get(name))?;
     }
     let mut seen = std::collections::BTreeSet::new();
-    eventually("both pods serve the service", TIMEOUT, || {
+    eventually("both pods receive traffic", TIMEOUT, || {
         seen.insert(get("pages")?.trim().to_owned());
         ensure!(seen.len() == 2, "only {seen:?}");
         Ok(())
@@ -615,15 +633,19 @@ spec: {type: ExternalName, externalName: pages.default.svc.cluster.local}
     ])?;
     ensure!(
         addresses.matches("10.42.").count() >= 2,
-        "a headless service is its pods: {addresses}"
+        "a headless Service must resolve to its pods: {addresses}"
     );
     kubectl.ok(&["delete", "pod", "web-node-1", "web-node-2", "--now"])?;
-    eventually("a service without endpoints refuses", TIMEOUT, || {
-        let output = fetch("pages")?;
-        let text = String::from_utf8_lossy(&output.stderr).into_owned();
-        ensure!(text.contains("refused"), "{text}");
-        Ok(())
-    })?;
+    eventually(
+        "a Service without endpoints refuses connections",
+        TIMEOUT,
+        || {
+            let output = fetch("pages")?;
+            let text = String::from_utf8_lossy(&output.stderr).into_owned();
+            ensure!(text.contains("refused"), "{text}");
+            Ok(())
+        },
+    )?;
     kubectl.ok(&["delete", "service", "pages", "heads", "elsewhere"])?;
     kubectl.ok(&["delete", "pod", "asks", "--now"])?;
     Ok(())
@@ -651,7 +673,7 @@ fn graceful_termination(kubectl: &Kubectl, image: &str) -> Result<()> {
     follow.wait()?;
     ensure!(
         text.contains("goodbye"),
-        "it was asked to end and said so: {text:?}"
+        "the container did not handle SIGTERM: {text:?}"
     );
 
     kubectl.apply(&pod(
@@ -666,11 +688,11 @@ fn graceful_termination(kubectl: &Kubectl, image: &str) -> Result<()> {
     let took = begin.elapsed();
     ensure!(
         took >= Duration::from_secs(2),
-        "not before the grace period: {took:?}"
+        "the pod was killed before its grace period: {took:?}"
     );
     ensure!(
         took < Duration::from_secs(20),
-        "and soon after it: {took:?}"
+        "the pod was killed too long after its grace period: {took:?}"
     );
     Ok(())
 }
@@ -681,7 +703,7 @@ fn python(kubectl: &Kubectl) -> Result<()> {
         .args(["-c", include_str!("pods.py")])
         .env("KUBECONFIG", kubectl.kubeconfig())
         .output()
-        .context("the Python client (scripts/peers.sh fetches it)")?;
+        .context("failed to run the Python client (run scripts/peers.sh to download it)")?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     let words: Vec<&str> = text
         .lines()

@@ -86,7 +86,9 @@ fn condition(kubectl: &Kubectl, name: &str) -> Result<Option<(String, String)>> 
 
 /// Microseconds of CPU that the kernel lets the container have in a tenth of a second.
 fn quota(status: &Value) -> Result<String> {
-    let id = status["containerID"].as_str().context("a container")?;
+    let id = status["containerID"]
+        .as_str()
+        .context("status has no container ID")?;
     let id = id.trim_start_matches("trireme://");
     let found = Command::new("find")
         .args(["/sys/fs/cgroup", "-type", "d", "-name", id])
@@ -96,7 +98,7 @@ fn quota(status: &Value) -> Result<String> {
         for file in ["cpu.cfs_quota_us", "cpu.max"] {
             if let Ok(text) = std::fs::read_to_string(Path::new(directory).join(file)) {
                 let quota = text.split_whitespace().next();
-                return Ok(quota.context("a number")?.to_owned());
+                return Ok(quota.context("the quota file is empty")?.to_owned());
             }
         }
     }
@@ -104,7 +106,7 @@ fn quota(status: &Value) -> Result<String> {
 }
 
 fn wait_until_applied(kubectl: &Kubectl, cpu: &str, quota_us: &str) -> Result<()> {
-    eventually("the new limit is in force", TIMEOUT, || {
+    eventually("the new limit is applied", TIMEOUT, || {
         let status = status(kubectl, "main")?;
         ensure!(status["resources"]["limits"]["cpu"] == cpu, "{status}");
         ensure!(quota(&status)? == quota_us, "{}", quota(&status)?);
@@ -134,7 +136,7 @@ fn without_restart(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
     wait_until_applied(kubectl, "400m", "40000")?;
     let old = cluster.kubectl(e2e::kubectl::VERSIONS[0])?;
     // Until nobody writes between the two.
-    eventually("an update", TIMEOUT, || {
+    eventually("the update succeeds", TIMEOUT, || {
         let mut pod = old.json(&["get", "pod", "grows"])?;
         pod["spec"]["containers"][0]["resources"]["limits"]["cpu"] = "500m".into();
         let path = "/api/v1/namespaces/default/pods/grows/resize";
@@ -157,7 +159,7 @@ fn without_restart(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
 
 fn with_restart(kubectl: &Kubectl) -> Result<()> {
     patch(kubectl, "anew", json!({"limits": {"memory": "48Mi"}}))?;
-    eventually("a container is started anew", TIMEOUT, || {
+    eventually("the container is restarted", TIMEOUT, || {
         let status = status(kubectl, "anew")?;
         ensure!(status["restartCount"] == 1, "{status}");
         ensure!(!status["state"]["running"].is_null(), "{status}");
@@ -180,15 +182,19 @@ fn with_restart(kubectl: &Kubectl) -> Result<()> {
 fn below_usage(kubectl: &Kubectl) -> Result<()> {
     let less = json!({"requests": {"memory": "8Mi"}, "limits": {"memory": "8Mi"}});
     patch(kubectl, "main", less)?;
-    eventually("less than is in use is refused", TIMEOUT, || {
-        let found = condition(kubectl, "PodResizeInProgress")?;
-        let (reason, message) = found.context("no condition")?;
-        ensure!(
-            reason == "Error" && message.contains("below current usage"),
-            "{message}"
-        );
-        Ok(())
-    })?;
+    eventually(
+        "the limit below current usage is reported as an error",
+        TIMEOUT,
+        || {
+            let found = condition(kubectl, "PodResizeInProgress")?;
+            let (reason, message) = found.context("the condition is not set")?;
+            ensure!(
+                reason == "Error" && message.contains("below current usage"),
+                "{message}"
+            );
+            Ok(())
+        },
+    )?;
     let more = json!({"requests": {"memory": "32Mi"}, "limits": {"memory": "64Mi"}});
     patch(kubectl, "main", more)?;
     wait_until_applied(kubectl, "500m", "50000")?;
@@ -201,7 +207,7 @@ fn insufficient_capacity(kubectl: &Kubectl) -> Result<()> {
     let pending = |reason: &str, expected: &str| {
         eventually(reason, TIMEOUT, || {
             let found = condition(kubectl, "PodResizePending")?;
-            let (actual, message) = found.context("no condition")?;
+            let (actual, message) = found.context("the condition is not set")?;
             ensure!(
                 actual == reason && message.contains(expected),
                 "{actual}: {message}"
@@ -257,7 +263,7 @@ pub fn after_a_restart(cluster: &mut Cluster, kubectl: &Kubectl, arguments: &[&s
         "-c",
         "echo > /tmp/end",
     ])?;
-    eventually("the next instance runs", TIMEOUT, || {
+    eventually("the restarted container runs", TIMEOUT, || {
         let status = status(kubectl, "main")?;
         ensure!(status["containerID"] != first["containerID"], "{status}");
         ensure!(!status["state"]["running"].is_null(), "{status}");

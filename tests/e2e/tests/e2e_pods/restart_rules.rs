@@ -43,7 +43,7 @@ pub fn all(kubectl: &Kubectl, image: &str) -> Result<()> {
     change(json!({"schedulingGates": null}))?;
     // Those that the cluster gave it stay.
     change(json!({"tolerations": [{"key": "mine", "operator": "Exists"}]}))?;
-    eventually("the whole pod has begun anew", TIMEOUT, || {
+    eventually("all containers of the pod have restarted", TIMEOUT, || {
         let status = &kubectl.json(&["get", "pod", "ruled"])?["status"];
         for list in ["initContainerStatuses", "containerStatuses"] {
             ensure!(

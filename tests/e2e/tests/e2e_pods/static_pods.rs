@@ -15,7 +15,7 @@ const NAME: &str = "static-node-1";
 /// Where node-1 looks, and where it keeps what its pods say.
 fn directories(cluster: &Cluster) -> Result<(PathBuf, PathBuf)> {
     let data = cluster.machine("node-1")?["data"].clone();
-    let data = Path::new(data.as_str().context("a directory")?).to_path_buf();
+    let data = Path::new(data.as_str().context("machine has no data directory")?).to_path_buf();
     Ok((data.join("manifests"), data.join("pods")))
 }
 
@@ -28,7 +28,7 @@ pub fn all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
     let (manifests, _) = directories(cluster)?;
     let file = manifests.join("static.yaml");
     std::fs::write(&file, manifest("static", image, "first"))?;
-    eventually("the static pod is shown", TIMEOUT, || {
+    eventually("the mirror pod exists", TIMEOUT, || {
         kubectl.ok(&["get", "pod", NAME])
     })?;
     wait_until_ready(kubectl, NAME)?;
@@ -58,7 +58,7 @@ pub fn all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
     // Only its mirror is the API's to delete.
     kubectl.ok(&["delete", "pod", NAME])?;
     let container = |pod: &Value| pod["status"]["containerStatuses"][0]["containerID"].clone();
-    eventually("its mirror is back", TIMEOUT, || {
+    eventually("the mirror pod is recreated", TIMEOUT, || {
         let after = kubectl.json(&["get", "pod", NAME])?;
         ensure!(
             after["metadata"]["uid"] != before["metadata"]["uid"],
@@ -72,7 +72,7 @@ pub fn all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
     let text = format!("\u{feff}{}", manifest("static", image, "second")).replace('\n', "\r\n");
     let wide: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
     std::fs::write(&file, wide)?;
-    eventually("its new content runs", TIMEOUT, || {
+    eventually("the updated manifest runs", TIMEOUT, || {
         let log = kubectl.ok(&["logs", NAME])?;
         ensure!(log == "second\n", "{log}");
         Ok(())
@@ -82,7 +82,7 @@ pub fn all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
         manifests.join("broken.yaml"),
         "apiVersion: v1\nkind: Pod\nspec: {",
     )?;
-    eventually("a broken file is told of", TIMEOUT, || {
+    eventually("the invalid manifest is reported", TIMEOUT, || {
         let events = kubectl.ok(&["get", "events", "-A", "-o", "wide"])?;
         ensure!(
             events.contains("InvalidManifest") && events.contains("broken.yaml"),
@@ -92,7 +92,7 @@ pub fn all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
     })?;
     std::fs::remove_file(manifests.join("broken.yaml"))?;
     std::fs::remove_file(&file)?;
-    eventually("it goes with its file", TIMEOUT, || {
+    eventually("the pod is deleted with its manifest", TIMEOUT, || {
         let told = kubectl.fails(&["get", "pod", NAME])?;
         ensure!(told.contains("NotFound"), "{told}");
         Ok(())
@@ -109,7 +109,7 @@ fn expect_logged(pods: &Path, line: &str) -> Result<()> {
             return Ok(());
         }
     }
-    anyhow::bail!("nobody has said {line:?}")
+    anyhow::bail!("no pod has logged {line:?}")
 }
 
 /// No server answers: what a node has from files begins, ends, and begins with the node's own start.
@@ -128,10 +128,15 @@ pub fn without_servers(
             manifests.join("early.yaml"),
             manifest("early", image, "early"),
         )?;
-        eventually("a pod begins", TIMEOUT, || expect_logged(&pods, "early"))?;
+        eventually("the static pod starts", TIMEOUT, || {
+            expect_logged(&pods, "early")
+        })?;
         std::fs::remove_file(manifests.join("early.yaml"))?;
-        eventually("it ends", TIMEOUT, || {
-            ensure!(expect_logged(&pods, "early").is_err(), "it is still there");
+        eventually("the static pod is removed", TIMEOUT, || {
+            ensure!(
+                expect_logged(&pods, "early").is_err(),
+                "the pod still exists"
+            );
             Ok(())
         })?;
         kill(agent, Signal::SIGKILL)?;
@@ -142,15 +147,17 @@ pub fn without_servers(
     let begun = std::thread::scope(|scope| {
         let started = scope.spawn(|| cluster.start(arguments));
         let begun = done.and_then(|()| {
-            eventually("a pod begins with the node", TIMEOUT, || {
-                expect_logged(&pods, "late")
-            })
+            eventually(
+                "the static pod starts after the agent restart",
+                TIMEOUT,
+                || expect_logged(&pods, "late"),
+            )
             .map(drop)
         });
         kill(server, Signal::SIGCONT)?;
         started
             .join()
-            .map_err(|_| anyhow::anyhow!("the start panicked"))??;
+            .map_err(|_| anyhow::anyhow!("the cluster start thread panicked"))??;
         begun
     });
     begun?;

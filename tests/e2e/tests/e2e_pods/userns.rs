@@ -52,14 +52,18 @@ pub fn all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
     let features = &nodes["items"][0]["status"]["runtimeHandlers"][0]["features"];
     kubectl.apply(&PODS.replace("IMAGE", image))?;
     if features["userNamespaces"] != true {
-        eventually("the node says that it cannot", TIMEOUT, || {
-            let description = kubectl.ok(&["describe", "pod", "own-users"])?;
-            ensure!(
-                description.contains("does not support user namespaces"),
-                "{description}"
-            );
-            Ok(())
-        })?;
+        eventually(
+            "the node reports that user namespaces are unsupported",
+            TIMEOUT,
+            || {
+                let description = kubectl.ok(&["describe", "pod", "own-users"])?;
+                ensure!(
+                    description.contains("does not support user namespaces"),
+                    "{description}"
+                );
+                Ok(())
+            },
+        )?;
         return clean_up(kubectl);
     }
     wait_until_ready(kubectl, "own-users")?;
@@ -85,7 +89,7 @@ pub fn all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
     let [one, other] = nodes;
     ensure!(
         one? != other? || maps[0] != maps[2],
-        "the same users: {maps:?}"
+        "two pods on one node share a UID mapping: {maps:?}"
     );
 
     let log = kubectl.ok(&["logs", "own-users", "-c", "main"])?;
@@ -93,12 +97,12 @@ pub fn all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
     let script = "cat /scratch/file; busybox stat -L -c %u:%g /scratch/file /config/key; \
         busybox wc -c < /var/run/secrets/kubernetes.io/serviceaccount/token; \
         a=$(getent ahostsv4 own-users | head -n 1 | cut -d ' ' -f 1); wget -qO- http://$a/key";
-    let (text, _) = eventually("files and network", TIMEOUT, || {
+    let (text, _) = eventually("volumes and networking work", TIMEOUT, || {
         kubectl.ok(&["exec", "own-users", "-c", "main", "--", "sh", "-c", script])
     })?;
     let lines: Vec<&str> = text.lines().collect();
     ensure!(lines[..3] == ["written", "1000:2000", "0:2000"], "{text}");
-    let token: usize = lines[3].trim().parse().context("the token's size")?;
+    let token: usize = lines[3].trim().parse().context("invalid token size")?;
     ensure!(token > 100 && lines[4] == "value", "{text}");
     let status = status_column(kubectl, "own-users")?;
     ensure!(status == "Running", "{status}");

@@ -33,10 +33,10 @@ fn recorded_store_survives_upgrade_and_rollback() -> Result<()> {
         let Some(stored) = release::store(commit, &scratch.path().join("cluster"), shows)? else {
             continue;
         };
-        let shows = "that the released program opens a store again that today's has written to";
-        let mut binaries = vec![("today's", trireme()?)];
+        let shows = "that the released binary reopens a store that the current one has written";
+        let mut binaries = vec![("current", trireme()?)];
         if let Some(released) = release::program(commit, scratch.path(), shows)? {
-            binaries.extend([(commit, released), ("today's", trireme()?)]);
+            binaries.extend([(commit, released), ("current", trireme()?)]);
         }
         // Its machines have the addresses that it was written with, which others may have on this machine.
         isolation::in_private_network(move || {
@@ -49,8 +49,9 @@ fn recorded_store_survives_upgrade_and_rollback() -> Result<()> {
 #[test]
 fn recorded_backup_restores_completely() -> Result<()> {
     let shows = "that the released backup restores";
-    let backup = release::find(LATEST, "cluster.backup", shows).context("the recorded backup")?;
-    let stored = release::objects(LATEST, shows)?.context("the recorded objects")?;
+    let backup =
+        release::find(LATEST, "cluster.backup", shows).context("the recorded backup is missing")?;
+    let stored = release::objects(LATEST, shows)?.context("the recorded object list is missing")?;
     let scratch = scratch()?;
     isolation::in_private_network(|| recorded::restore(&backup, stored, scratch.path()))
 }
@@ -60,7 +61,7 @@ fn recorded_backup_restores_completely() -> Result<()> {
 /// its pods outlive all of it.
 #[test]
 fn rolling_upgrade_and_rollback_in_every_order() -> Result<()> {
-    let shows = "that servers of both programs are one cluster, replaced in every order";
+    let shows = "that servers of both versions form one cluster and can be replaced in every order";
     MixedCluster::run(
         FIRST,
         shows,
@@ -82,7 +83,7 @@ fn rolling_upgrade_and_rollback_from_latest_release() -> Result<()> {
 #[test]
 #[ignore = "writes half a gigabyte; scripts/test.sh long runs it"]
 fn snapshots_install_across_versions() -> Result<()> {
-    let shows = "that snapshots of either program are read by the other";
+    let shows = "that each version can install the other's snapshots";
     MixedCluster::run(
         FIRST,
         shows,
@@ -129,6 +130,9 @@ impl MixedCluster<'_> {
     /// host:port of a server's own API.
     fn address(&self, server: &str) -> Result<String> {
         let address = self.cluster.machine(server)?["address"].clone();
-        Ok(format!("{}:6443", address.as_str().context("an address")?))
+        Ok(format!(
+            "{}:6443",
+            address.as_str().context("machine has no address")?
+        ))
     }
 }

@@ -26,14 +26,17 @@ pub fn open(
         }
         cluster.start_with_binary(program, &["--no-sample"])?;
         let kubectl = cluster.kubectl(KUBECTL)?;
-        expect_objects(&kubectl, &expected).with_context(|| format!("opened by {name}"))?;
+        expect_objects(&kubectl, &expected)
+            .with_context(|| format!("after opening with {name}"))?;
         println!(
-            "the store of {commit}, opened by {name} in {:.1} s: all {} objects are there ({recorded} were recorded)",
+            "store of {commit} opened by {name} in {:.1} s: found all {} objects ({recorded} recorded)",
             cluster.up_took.as_secs_f64(),
             expected.len()
         );
-        change(&kubectl, turn, &mut expected).with_context(|| format!("written by {name}"))?;
-        expect_objects(&kubectl, &expected).with_context(|| format!("written by {name}"))?;
+        change(&kubectl, turn, &mut expected)
+            .with_context(|| format!("failed to write with {name}"))?;
+        expect_objects(&kubectl, &expected)
+            .with_context(|| format!("after writing with {name}"))?;
     }
     cluster.down()
 }
@@ -68,7 +71,7 @@ fn expect_objects(kubectl: &Kubectl, expected: &BTreeSet<StoredObject>) -> Resul
     let kinds: BTreeSet<&str> = expected.iter().map(|object| &*object.kind).collect();
     let kinds: Vec<&str> = kinds.into_iter().collect();
     let list = kubectl.json(&["get", "--all-namespaces", &kinds.join(",")])?;
-    let items = list["items"].as_array().context("a list")?;
+    let items = list["items"].as_array().context("response has no items")?;
     let found: BTreeSet<StoredObject> = items.iter().map(StoredObject::of).collect();
     let missing: Vec<&StoredObject> = expected.difference(&found).collect();
     ensure!(missing.is_empty(), "missing: {missing:?}");
@@ -85,7 +88,7 @@ fn change(kubectl: &Kubectl, turn: usize, expected: &mut BTreeSet<StoredObject>)
     let turn = turn.to_string();
     for kind in ["ConfigMap", "Deployment", "Service"] {
         let object = expected.iter().rfind(|object| object.kind == kind);
-        let object = object.with_context(|| format!("a {kind} to update"))?;
+        let object = object.with_context(|| format!("no {kind} to update"))?;
         let note = format!("turn={turn}");
         let target = ["-n", &object.namespace, kind, &object.name, &note];
         let annotated = kubectl.json(&[&["annotate", "--overwrite"][..], &target].concat())?;
@@ -97,7 +100,7 @@ fn change(kubectl: &Kubectl, turn: usize, expected: &mut BTreeSet<StoredObject>)
     // A recorded ConfigMap if the release has some to spare, otherwise the oldest one created above.
     let named = |prefix| expected.iter().find(|it| it.name.starts_with(prefix));
     let oldest = named("kept-1").or_else(|| named("fresh-"));
-    let oldest = oldest.context("a ConfigMap to delete")?.clone();
+    let oldest = oldest.context("no ConfigMap to delete")?.clone();
     kubectl.ok(&["delete", "configmap", &oldest.name])?;
     expected.remove(&oldest);
     let gone = kubectl.fails(&["get", "configmap", &oldest.name])?;

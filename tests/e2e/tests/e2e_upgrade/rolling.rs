@@ -57,7 +57,9 @@ impl MixedCluster<'_> {
     fn in_every_order(&self) -> Result<()> {
         let namespace = self.kubectl.json(&["create", "namespace", NAMESPACE])?;
         let revision = namespace["metadata"]["resourceVersion"].as_str();
-        let after: u64 = revision.context("a revision")?.parse()?;
+        let after: u64 = revision
+            .context("namespace has no resourceVersion")?
+            .parse()?;
         let image = "--image=trireme.local/hello";
         self.kubectl
             .ok(&["create", "deployment", "kept", image, "--replicas=2"])?;
@@ -94,17 +96,20 @@ impl MixedCluster<'_> {
             };
             self.replace_all(how, order, &writers, &mut replaced)?;
             if number == 0 {
-                self.replace_agent("released", "today's", &self.current)?;
-                self.rejoin_wiped_server("the released program", self.released, &self.current)?;
+                self.replace_agent("released", "current", &self.current)?;
+                self.rejoin_wiped_server("the released binary", self.released, &self.current)?;
             }
             self.replace_all(StopMode::CurrentTerminated, order, &writers, &mut replaced)?;
             if number == 0 {
-                self.replace_agent("today's", "released", self.released)?;
-                self.rejoin_wiped_server("today's program", &self.current, self.released)?;
+                self.replace_agent("current", "released", self.released)?;
+                self.rejoin_wiped_server("the current binary", &self.current, self.released)?;
             }
         }
         let after = pods_of(&self.kubectl, "app=kept")?;
-        ensure!(pods == after, "pods before and after: {pods:?} {after:?}");
+        ensure!(
+            pods == after,
+            "pods changed during the upgrade: before {pods:?}, after {after:?}"
+        );
         let mut acknowledged = Vec::new();
         for writer in writers {
             acknowledged.push(writer.finish()?);
@@ -154,7 +159,7 @@ impl MixedCluster<'_> {
         // The last one does not lead, nor is it the one that began the cluster.
         let mut names = self.servers.leader_first()?;
         names.retain(|name| name != "server-1");
-        let name = names.last().context("a follower")?;
+        let name = names.last().context("there is no follower")?;
         let args = self.cluster.stop_machine(name, Signal::SIGKILL)?;
         self.servers.remove(name)?;
         std::fs::remove_dir_all(self.cluster.data().join(name))?;
@@ -164,7 +169,7 @@ impl MixedCluster<'_> {
         self.servers
             .wait_until_serving(self.cluster.replace(name, others, Signal::SIGKILL)?)?;
         println!(
-            "a wiped machine entered the group with {what}, by servers of the other, after {:.1} s",
+            "a wiped server with {what} joined servers of the other version after {:.1} s",
             entered.as_secs_f64()
         );
         Ok(())
@@ -174,11 +179,12 @@ impl MixedCluster<'_> {
     /// too.
     fn replace_agent(&self, running: &str, next: &str, program: &Path) -> Result<()> {
         let begin = Instant::now();
-        self.pod(&format!("by-{}", running.trim_end_matches("'s")))?;
+        self.pod(&format!("by-{running}"))?;
         self.cluster.replace("node-1", program, Signal::SIGTERM)?;
-        self.pod(&format!("after-{}", running.trim_end_matches("'s")))?;
+        self.pod(&format!("after-{running}"))?;
         println!(
-            "node agent: the {running} one started a pod beside servers of the other program, then the {next} one in its place: {:.1} s",
+            "node agent: the {running} version started a pod against servers of the other version, then the {next} \
+             version did: {:.1} s",
             begin.elapsed().as_secs_f64()
         );
         Ok(())
@@ -193,9 +199,9 @@ impl MixedCluster<'_> {
         let pod = format!("pod/{name}");
         self.kubectl
             .ok(&["wait", "--for=condition=Ready", &pod, &ready])?;
-        eventually("its logs are read", TIMEOUT, || {
+        eventually("the pod's logs are readable", TIMEOUT, || {
             let logs = self.kubectl.ok(&["logs", name])?;
-            ensure!(!logs.is_empty(), "it has said nothing");
+            ensure!(!logs.is_empty(), "the log is empty");
             Ok(())
         })?;
         Ok(())
@@ -214,7 +220,7 @@ impl MixedCluster<'_> {
             .kubectl
             .json(&["-n", NAMESPACE, "get", "configmaps", "-l", "writer"])?;
         let mut held = BTreeMap::new();
-        for object in list["items"].as_array().context("a list")? {
+        for object in list["items"].as_array().context("response has no items")? {
             let metadata = &object["metadata"];
             let text = |value: &Value| value.as_str().map(str::to_owned).context("text");
             let revision: u64 = text(&metadata["resourceVersion"])?.parse()?;
@@ -223,7 +229,7 @@ impl MixedCluster<'_> {
         durability::check_newest(&newest, &held)?;
         ensure!(
             newest.len() == held.len(),
-            "{} objects too many",
+            "found {} unexpected objects",
             held.len() - newest.len()
         );
         let mut sessions = 0;
@@ -237,7 +243,7 @@ impl MixedCluster<'_> {
             sessions += record.sessions.len();
         }
         println!(
-            "{} writes of {} objects, all there; {count} watches in {sessions} sessions were told of each once, in order",
+            "{} writes to {} objects are all stored; {count} watches in {sessions} sessions received each once, in order",
             writes.len(),
             newest.len()
         );
@@ -249,7 +255,7 @@ fn check_write_stalls(replaced: &[Replacement]) -> Result<()> {
     for (how, what, allowed) in [
         (
             StopMode::ReleasedTerminated,
-            "released servers asked to end",
+            "released servers stopped with SIGTERM",
             RELEASED_DRAIN,
         ),
         (
@@ -259,7 +265,7 @@ fn check_write_stalls(replaced: &[Replacement]) -> Result<()> {
         ),
         (
             StopMode::CurrentTerminated,
-            "today's servers asked to end",
+            "current servers stopped with SIGTERM",
             Duration::ZERO,
         ),
     ] {
@@ -271,12 +277,13 @@ fn check_write_stalls(replaced: &[Replacement]) -> Result<()> {
         let (took, _) = median(of_it.clone().map(|one| one.took).collect());
         let (wait, longest) = median(of_it.clone().map(|one| one.longest_wait).collect());
         println!(
-            "{} {what}: the other program served after {took:.2?} (median); the longest that a write waited meanwhile: median {wait:.2?}, most {longest:.2?}",
+            "{} {what}: the replacement served after {took:.2?} (median); longest write stall: median {wait:.2?}, \
+             max {longest:.2?}",
             of_it.count()
         );
         ensure!(
             wait <= MAX_MEDIAN_STALL + allowed && longest <= MAX_STALL + allowed,
-            "writes waited for longer than a leader's loss takes"
+            "writes stalled for longer than a leader change should take"
         );
     }
     Ok(())
@@ -286,7 +293,7 @@ fn check_write_stalls(replaced: &[Replacement]) -> Result<()> {
 fn pods_of(kubectl: &Kubectl, selector: &str) -> Result<BTreeMap<String, String>> {
     let pods = kubectl.json(&["get", "pods", "-l", selector])?;
     let mut found = BTreeMap::new();
-    for pod in pods["items"].as_array().context("a list")? {
+    for pod in pods["items"].as_array().context("response has no items")? {
         let mut text = pod["metadata"]["uid"].to_string();
         let containers = &pod["status"]["containerStatuses"];
         for one in containers.as_array().context("containers")? {
@@ -294,6 +301,6 @@ fn pods_of(kubectl: &Kubectl, selector: &str) -> Result<BTreeMap<String, String>
         }
         found.insert(pod["metadata"]["name"].to_string(), text);
     }
-    ensure!(!found.is_empty(), "no pods of {selector}");
+    ensure!(!found.is_empty(), "no pods match {selector}");
     Ok(found)
 }

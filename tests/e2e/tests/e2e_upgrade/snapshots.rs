@@ -36,7 +36,7 @@ fn write_bulk(rest: &Rest, prefix: &str, first: usize) -> Result<()> {
         let value = format!("{}{number}", "0".repeat(BULK_OBJECT_BYTES));
         let name = format!("{prefix}-{number}");
         let body = json!({"metadata": {"name": name}, "data": {"value": value}}).to_string();
-        eventually("it is written", TIMEOUT, || {
+        eventually("the object is written", TIMEOUT, || {
             let response = rest.send("POST", OBJECTS, "application/json", body.as_bytes())?;
             ensure!(matches!(response.code, 201 | 409), "{response:?}");
             Ok(())
@@ -65,26 +65,30 @@ impl MixedCluster<'_> {
         let after = self.state_column_family(name)?;
         ensure!(
             after != before,
-            "{name} was sent the log, not a snapshot: still {before}"
+            "{name} caught up from the log instead of a snapshot: column family is still {before}"
         );
         let own = stream::at(rest, &self.address(name)?);
         for number in [0, BULK_OBJECTS / 2, BULK_OBJECTS - 1] {
             let path = format!("{OBJECTS}/{prefix}-{number}?resourceVersion=0");
             // It may be applying the last ones still.
-            eventually("it holds what was written meanwhile", TIMEOUT, || {
-                let response = own.send("GET", &path, "", &[])?;
-                let whole = response.text.len() > BULK_OBJECT_BYTES
-                    && response.text.contains(&format!("0{number}\""));
-                ensure!(
-                    response.code == 200 && whole,
-                    "{path}: {:.300}",
-                    response.text
-                );
-                Ok(())
-            })?;
+            eventually(
+                "the server has the objects written while it was down",
+                TIMEOUT,
+                || {
+                    let response = own.send("GET", &path, "", &[])?;
+                    let whole = response.text.len() > BULK_OBJECT_BYTES
+                        && response.text.contains(&format!("0{number}\""));
+                    ensure!(
+                        response.code == 200 && whole,
+                        "{path}: {:.300}",
+                        response.text
+                    );
+                    Ok(())
+                },
+            )?;
         }
         println!(
-            "{name} was sent the state by the other program: {} MB, serving after {:.1} s",
+            "{name} installed a snapshot from the other version: {} MB, serving after {:.1} s",
             BULK_OBJECTS * BULK_OBJECT_BYTES / 1_000_000,
             begin.elapsed().as_secs_f64()
         );
@@ -107,10 +111,14 @@ impl MixedCluster<'_> {
             }
         }
         options.sort();
-        let text = std::fs::read_to_string(options.last().context("no options")?)?;
+        let text =
+            std::fs::read_to_string(options.last().context("the store has no OPTIONS file")?)?;
         let family = text
             .lines()
             .rfind(|line| line.contains("CFOptions \"state-"));
-        Ok(family.context("no state")?.trim().to_owned())
+        Ok(family
+            .context("the store has no state column family")?
+            .trim()
+            .to_owned())
     }
 }

@@ -6,7 +6,7 @@ use e2e::{ExternalHost, eventually};
 use crate::workshop::{TIMEOUT, Workshop};
 
 fn expect_status(workshop: &Workshop, path: &str, status: u16) -> Result<String> {
-    let what = format!("{path} is answered {status}");
+    let what = format!("{path} responds with {status}");
     let (body, _) = eventually(&what, TIMEOUT, || {
         let response = workshop.call_service_a(path, &[])?;
         ensure!(response.status == status, "{response:?}");
@@ -28,7 +28,7 @@ pub fn service_entry(workshop: &Workshop, outside: &ExternalHost) -> Result<()> 
     }
     ensure!(
         outside.request_count() == before,
-        "nothing reaches the outside"
+        "a blocked request reached the external host"
     );
     workshop.apply("service-entry")?;
     let body = expect_status(workshop, "/call/api.movies.example/", 200)?;

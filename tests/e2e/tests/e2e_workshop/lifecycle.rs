@@ -13,8 +13,8 @@ use trireme_check::traffic::{self, RequestOutcome};
 use crate::workshop::{HOST, Pod, TIMEOUT, Workshop};
 
 fn status<'a>(pod: &'a Value, list: &str, container: &str) -> Option<&'a Value> {
-    let mut workshop = pod["status"][list].as_array()?.iter();
-    workshop.find(|status| status["name"] == container)
+    let mut statuses = pod["status"][list].as_array()?.iter();
+    statuses.find(|status| status["name"] == container)
 }
 
 /// Pods in a labelled namespace get a proxy, which is ready before the application starts; others and
@@ -30,13 +30,16 @@ pub fn injection(workshop: &Workshop) -> Result<()> {
         let status =
             status(&object, list, name).with_context(|| format!("{}", object["status"]))?;
         let at = &status["state"]["running"]["startedAt"];
-        Ok(at.as_str().context("it runs")?.to_owned())
+        Ok(at
+            .as_str()
+            .context("the container is not running")?
+            .to_owned())
     };
     let proxy = started("initContainerStatuses", "istio-proxy")?;
     ensure!(proxy <= started("containerStatuses", "service-a")?);
     let plain = "apiVersion: v1\nkind: Pod\nmetadata:\n  name: plain\n  labels: {app: plain, sidecar.istio.io/inject: \"false\"}\nspec:\n  containers: [{name: plain, image: trireme.local/hello, imagePullPolicy: IfNotPresent}]\n";
     workshop.kubectl.apply(plain)?;
-    eventually("a pod that wants no proxy has none", TIMEOUT, || {
+    eventually("a pod that opts out has no sidecar", TIMEOUT, || {
         let line = workshop
             .kubectl
             .ok(&["get", "pod", "plain", "--no-headers"])?;
@@ -67,14 +70,15 @@ pub fn job(workshop: &Workshop, busybox: &str) -> Result<()> {
         Ok(())
     })?;
     let log = workshop.kubectl.ok(&["logs", "batch", "-c", "batch"])?;
-    ensure!(log.contains("hello from"), "it could call: {log}");
+    ensure!(log.contains("hello from"), "the job's call failed: {log}");
     let object = workshop.kubectl.json(&["get", "pod", "batch"])?;
     ensure!(
         object["status"]["phase"] == "Succeeded",
         "{}",
         object["status"]
     );
-    let proxy = status(&object, "initContainerStatuses", "istio-proxy").context("a proxy")?;
+    let proxy = status(&object, "initContainerStatuses", "istio-proxy")
+        .context("pod has no sidecar status")?;
     ensure!(proxy["state"]["terminated"].is_object(), "{proxy}");
     workshop.kubectl.ok(&["delete", "pod", "batch"])?;
     Ok(())
@@ -110,14 +114,16 @@ pub fn proxy_crash(workshop: &Workshop) -> Result<()> {
     let pod = workshop.pod("app=hello,version=v1")?;
     let process = nix::unistd::Pid::from_raw(proxy_process(workshop, &pod)?);
     nix::sys::signal::kill(process, nix::sys::signal::Signal::SIGKILL)?;
-    eventually("the proxy is back", TIMEOUT, || {
+    eventually("the sidecar has restarted", TIMEOUT, || {
         let object = workshop.kubectl.json(&["get", "pod", &pod.name])?;
-        let proxy = status(&object, "initContainerStatuses", "istio-proxy").context("a proxy")?;
+        let proxy = status(&object, "initContainerStatuses", "istio-proxy")
+            .context("pod has no sidecar status")?;
         ensure!(
             proxy["restartCount"] == 1 && proxy["ready"] == true && proxy["started"] == true,
             "{proxy}"
         );
-        let app = status(&object, "containerStatuses", "hello").context("the application")?;
+        let app = status(&object, "containerStatuses", "hello")
+            .context("pod has no application status")?;
         ensure!(app["restartCount"] == 0 && app["ready"] == true, "{app}");
         Ok(())
     })?;
@@ -140,7 +146,7 @@ fn under_load(
             outcomes.push(match call() {
                 Ok(Response { status, body, .. }) => RequestOutcome::Responded { status, body },
                 Err(error) => {
-                    println!("workshop: {what}: no answer: {error:#}");
+                    println!("workshop: {what}: no response: {error:#}");
                     RequestOutcome::Closed
                 }
             });
@@ -158,7 +164,11 @@ fn under_load(
         changed.map(|()| outcomes)
     })?;
     println!("workshop: {what} under load: {} requests", outcomes.len());
-    ensure!(outcomes.len() > 100, "{what}: {} requests", outcomes.len());
+    ensure!(
+        outcomes.len() > 100,
+        "{what}: only {} requests were sent",
+        outcomes.len()
+    );
     traffic::check_undisturbed(&outcomes).with_context(|| {
         let pods = workshop.kubectl.ok(&["get", "pods"]).unwrap_or_default();
         format!("{what} under load; {pods}")
@@ -215,7 +225,7 @@ pub fn control_plane_loss(workshop: &mut Workshop, arguments: &[&str]) -> Result
     workshop.reset()?;
     workshop.apply("split-30-70")?;
     let wait_for_split = |workshop: &Workshop| {
-        eventually("the split is in force", TIMEOUT, || {
+        eventually("the split is applied", TIMEOUT, || {
             let counts = workshop.versions(40)?;
             ensure!(
                 !counts.contains_key("v3") && counts.len() == 2,
@@ -237,7 +247,7 @@ pub fn control_plane_loss(workshop: &mut Workshop, arguments: &[&str]) -> Result
     workshop.cluster.start(arguments)?;
     // What changes afterwards comes into force again.
     workshop.apply("subsets")?;
-    eventually("a change after the loss is in force", TIMEOUT, || {
+    eventually("a change after the restart is applied", TIMEOUT, || {
         let version = workshop.version(&[("end-user", "peterj")])?;
         ensure!(version == "v3", "{version}");
         Ok(())

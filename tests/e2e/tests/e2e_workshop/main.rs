@@ -115,7 +115,7 @@ fn workshop_exercises_work() -> Result<()> {
 }
 
 #[test]
-#[ignore = "waits for certificates to run out"]
+#[ignore = "waits for certificates to expire"]
 fn root_rotation_loses_no_requests() -> Result<()> {
     let mut workshop = Workshop::open(Cluster::up(&[
         "--servers",

@@ -29,7 +29,7 @@ fn shell(folder: &Path, script: &str) -> Result<()> {
     let mut command = Command::new("sh");
     let output = command.args(["-ec", script]).current_dir(folder).output()?;
     let stderr = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{script}: {stderr}");
+    ensure!(output.status.success(), "{script} failed: {stderr}");
     Ok(())
 }
 
@@ -65,7 +65,10 @@ pub fn migrate_to_external_ca(workshop: &Workshop) -> Result<()> {
         )?)
     };
     save_chain_of(&caller)?;
-    ensure!(shell(folder, VERIFY).is_err(), "it is of that root already");
+    ensure!(
+        shell(folder, VERIFY).is_err(),
+        "the certificate already chains to the external root"
+    );
 
     let in_mesh = |args: &[&str]| {
         workshop
@@ -80,7 +83,7 @@ pub fn migrate_to_external_ca(workshop: &Workshop) -> Result<()> {
     for pod in &pods {
         // It signs after a minute.
         eventually(
-            &format!("{pod} is certified under that root"),
+            &format!("{pod} has a certificate from the external CA"),
             5 * TIMEOUT,
             || {
                 lost.extend(workshop.versions(4).err());
@@ -101,7 +104,7 @@ pub fn migrate_to_external_ca(workshop: &Workshop) -> Result<()> {
     ])?;
     in_mesh(&["delete", "secret", "istio-ca-secret"])?;
     for pod in &pods {
-        eventually(&format!("{pod} believes one root"), TIMEOUT, || {
+        eventually(&format!("{pod} trusts only one root"), TIMEOUT, || {
             let identity = workshop.trireme(&["mesh", "identity", pod, "-o", "json"])?;
             let identity: serde_json::Value = serde_json::from_str(&identity)?;
             ensure!(

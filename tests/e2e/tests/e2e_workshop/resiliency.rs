@@ -18,7 +18,7 @@ fn timed(workshop: &Workshop, path: &str) -> Result<(Response, Duration)> {
 pub fn timeout(workshop: &Workshop) -> Result<()> {
     workshop.reset()?;
     workshop.apply("timeout")?;
-    let (took, _) = eventually("the timeout is in force", TIMEOUT, || {
+    let (took, _) = eventually("the timeout is applied", TIMEOUT, || {
         let (response, took) = timed(workshop, "/call/service-b/delay/7000")?;
         ensure!(response.status == 504, "{response:?} after {took:?}");
         ensure!(
@@ -43,14 +43,14 @@ pub fn retries(workshop: &Workshop) -> Result<()> {
         let log = workshop.log(&server, "hello")?;
         Ok(log.lines().filter(|one| one.starts_with(line)).count())
     };
-    eventually("the retries are in force", TIMEOUT, || {
+    eventually("the retry policy is applied", TIMEOUT, || {
         let before = seen()?;
         let response = workshop.call_service_a("/call/service-b/status/503", &[])?;
         ensure!(response.status == 503, "{response:?}");
         let mut count = 0;
-        eventually("four tries are logged", Duration::from_secs(2), || {
+        eventually("four attempts are logged", Duration::from_secs(2), || {
             count = seen()? - before;
-            ensure!(count == 4, "{count} tries");
+            ensure!(count == 4, "{count} attempts");
             Ok(())
         })
     })?;
@@ -68,18 +68,18 @@ pub fn delay(workshop: &Workshop) -> Result<()> {
     let printed = workshop.apply("delay")?;
     ensure!(
         printed.contains("Warning"),
-        "the old spelling is warned of: {printed}"
+        "expected a warning about the deprecated field: {printed}"
     );
     let delayed = || -> Result<bool> {
         let (response, took) = timed(workshop, "/call/service-b/")?;
         ensure!(response.status == 200, "{response:?}");
         ensure!(
             took < Duration::from_millis(900) || took >= Duration::from_millis(1990),
-            "{took:?} is neither direct nor delayed"
+            "latency {took:?} is neither undelayed nor fully delayed"
         );
         Ok(took >= Duration::from_millis(1990))
     };
-    eventually("the delay is in force", TIMEOUT, || {
+    eventually("the delay is applied", TIMEOUT, || {
         ensure!(delayed()?, "not delayed");
         Ok(())
     })?;
@@ -87,7 +87,11 @@ pub fn delay(workshop: &Workshop) -> Result<()> {
     let count = results.iter().filter(|delayed| **delayed).count();
     println!("workshop: delay: {count} of {}", results.len());
     // Five standard deviations (3.5) around 25.
-    ensure!((8..=42).contains(&count), "{count} of {}", results.len());
+    ensure!(
+        (8..=42).contains(&count),
+        "{count} of {} requests were delayed",
+        results.len()
+    );
     workshop.wait_for_access_log(&workshop.pod("app=service-a")?, &["200", "DI"])?;
     Ok(())
 }
@@ -97,7 +101,7 @@ pub fn abort(workshop: &Workshop) -> Result<()> {
     workshop.reset()?;
     workshop.apply("abort")?;
     let status = || Ok(workshop.call_service_a("/call/service-b/", &[])?.status);
-    eventually("the abort is in force", TIMEOUT, || {
+    eventually("the abort is applied", TIMEOUT, || {
         ensure!(status()? == 404, "not aborted");
         Ok(())
     })?;
@@ -106,7 +110,11 @@ pub fn abort(workshop: &Workshop) -> Result<()> {
     println!("workshop: abort: {count} of {}", results.len());
     ensure!(results.iter().all(|status| matches!(status, 200 | 404)));
     // Five standard deviations (7.1) around 100.
-    ensure!((64..=136).contains(&count), "{count} of {}", results.len());
+    ensure!(
+        (64..=136).contains(&count),
+        "{count} of {} requests were aborted",
+        results.len()
+    );
     workshop.wait_for_access_log(&workshop.pod("app=service-a")?, &["404", "FI"])?;
     Ok(())
 }
@@ -122,18 +130,18 @@ pub fn circuit_breaker(workshop: &Workshop) -> Result<()> {
         for old in ["consecutiveErrors", "tcp", "http"] {
             ensure!(
                 printed.contains(old),
-                "the old spelling {old} is warned of: {printed}"
+                "expected a warning about the deprecated field {old}: {printed}"
             );
         }
         let caller = workshop.pod("app=service-a")?;
-        let rejected = eventually("the breaker is in force", TIMEOUT, || {
+        let rejected = eventually("the circuit breaker is applied", TIMEOUT, || {
             let results = workshop.concurrently(5, 1, || {
                 workshop.call_service_a("/call/service-b/delay/1000", &[])
             })?;
             let of = |status: u16| results.iter().filter(|one| one.status == status).count();
             ensure!(of(200) == 2 && of(503) == 3, "{results:?}");
             let rejected = results.into_iter().find(|one| one.status == 503);
-            rejected.ok_or_else(|| anyhow::anyhow!("nobody was refused"))
+            rejected.ok_or_else(|| anyhow::anyhow!("no request was rejected"))
         })?
         .0;
         ensure!(
@@ -161,7 +169,7 @@ pub fn circuit_breaker(workshop: &Workshop) -> Result<()> {
     workshop.scale("deployment-v3", 1)?;
     result?;
     // Without the rule nobody is ejected any more.
-    eventually("everybody answers again", TIMEOUT, || {
+    eventually("all versions respond again", TIMEOUT, || {
         let counts = workshop.versions(40)?;
         ensure!(counts.len() == 3, "{counts:?}");
         Ok(())

@@ -15,7 +15,10 @@ pub fn identities(workshop: &Workshop) -> Result<()> {
     let pod = workshop.pod("app=hello,version=v1")?;
     let address = SocketAddr::new(pod.ip, 8080);
     let plain = || workshop.direct(address, "/", &[]);
-    ensure!(plain()?.status == 200, "both are heard at first");
+    ensure!(
+        plain()?.status == 200,
+        "plaintext must be accepted by default"
+    );
 
     let shown = Command::new("nsenter")
         .arg(format!("--net={}", workshop.node().display()))
@@ -30,7 +33,7 @@ pub fn identities(workshop: &Workshop) -> Result<()> {
     ensure!(shown.contains(identity), "{shown}");
 
     workshop.apply("strict")?;
-    eventually("who shows nothing is not heard", TIMEOUT, || {
+    eventually("plaintext is rejected", TIMEOUT, || {
         let response = plain();
         ensure!(response.is_err(), "{response:?}");
         Ok(())
@@ -41,7 +44,7 @@ pub fn identities(workshop: &Workshop) -> Result<()> {
     workshop
         .kubectl
         .ok(&["delete", "peerauthentication", "service-b"])?;
-    eventually("he is heard again", TIMEOUT, || {
+    eventually("plaintext is accepted again", TIMEOUT, || {
         ensure!(plain()?.status == 200);
         Ok(())
     })?;
@@ -57,7 +60,7 @@ fn expect_response(
     expected: &str,
 ) -> Result<()> {
     eventually(
-        &format!("{path} is answered with {status} {expected:?}"),
+        &format!("{path} responds with {status} {expected:?}"),
         TIMEOUT,
         || {
             let response = workshop.via_gateway(HOST, path, headers)?;
@@ -122,7 +125,7 @@ pub fn certificates(workshop: &Workshop) -> Result<()> {
     ] {
         let line =
             format!("cat /etc/certs/cert-chain.pem | openssl x509 -text -noout | grep {grep}");
-        eventually("the certificate is shown", TIMEOUT, || {
+        eventually("the certificate has the expected field", TIMEOUT, || {
             let shown = workshop.kubectl.ok(&[
                 "exec",
                 "custom",
@@ -139,7 +142,7 @@ pub fn certificates(workshop: &Workshop) -> Result<()> {
     }
     let printed = workshop.trireme(&["mesh", "identity", "pod/custom"])?;
     ensure!(
-        printed.contains(identity) && printed.contains("believes"),
+        printed.contains(identity) && printed.contains("trusts"),
         "{printed}"
     );
     kubectl("delete pod custom --wait=false").map(drop)
@@ -169,9 +172,9 @@ pub fn tokens(workshop: &Workshop, issuer: &Issuer) -> Result<()> {
         expect_response(workshop, "/call/service-b/status/202", &[("x-word", "please")], 202, "")?;
         with(&token(&issuer.url)?, 200, "annika")?;
         with(&first, 401, "")?;
-        eventually("keys that are not to be had are told of", TIMEOUT, || {
+        eventually("the JWKS fetch failures are reported", TIMEOUT, || {
             let status = workshop.kubectl.json(&["get", "ra", "users"])?["status"].to_string();
-            ensure!(["answered with 418", "answered with 402", "own loopback"].iter().all(|it| status.contains(it)), "{status}");
+            ensure!(["responded with 418", "responded with 402", "loopback or link-local"].iter().all(|it| status.contains(it)), "{status}");
             Ok(())
         })
         .map(drop)
@@ -201,7 +204,7 @@ pub fn rotation(workshop: &Workshop) -> Result<()> {
             .collect())
     };
     let old = roots()?;
-    eventually("service-b answers", TIMEOUT, || workshop.version(&[]))?;
+    eventually("service-b responds", TIMEOUT, || workshop.version(&[]))?;
     workshop.kubectl.ok(&[
         "-n",
         "istio-system",
@@ -211,7 +214,7 @@ pub fn rotation(workshop: &Workshop) -> Result<()> {
         "mesh.trireme.io/rotate=now",
     ])?;
     let mut lost = Vec::new();
-    eventually("only a new root is believed", 4 * TIMEOUT, || {
+    eventually("only the new root is trusted", 4 * TIMEOUT, || {
         let now = roots()?;
         lost.extend(workshop.versions(4).err());
         ensure!(now.len() == 1 && now != old, "{now:?}");

@@ -12,7 +12,7 @@ pub fn metrics_and_logs(workshop: &Workshop) -> Result<()> {
         workshop.pod("app=service-a")?,
         workshop.pod("app=hello,version=v1")?,
     );
-    eventually("both sides have counted", TIMEOUT, || {
+    eventually("both sidecars have counted the requests", TIMEOUT, || {
         workshop.versions(10)?;
         for (pod, reporter) in [(&caller, "source"), (&server, "destination")] {
             let text = workshop.metrics(pod)?;
@@ -38,7 +38,7 @@ pub fn metrics_and_logs(workshop: &Workshop) -> Result<()> {
                 "request_protocol=\"http\"",
                 "response_flags=\"-\"",
             ] {
-                ensure!(line.contains(label), "{label} is not in {line}");
+                ensure!(line.contains(label), "{label} is missing from {line}");
             }
         }
         Ok(())
@@ -49,7 +49,7 @@ pub fn metrics_and_logs(workshop: &Workshop) -> Result<()> {
         "istio_request_bytes_sum{",
         "istio_response_bytes_count{",
     ] {
-        ensure!(text.contains(name), "{name} is not there");
+        ensure!(text.contains(name), "metric {name} is missing");
     }
     let line = workshop.wait_for_access_log(
         &caller,
@@ -59,7 +59,10 @@ pub fn metrics_and_logs(workshop: &Workshop) -> Result<()> {
             "outbound|80||service-b.default.svc.cluster.local",
         ],
     )?;
-    ensure!(line.starts_with('['), "Envoy's format: {line}");
+    ensure!(
+        line.starts_with('['),
+        "expected Envoy's access log format: {line}"
+    );
     workshop.wait_for_access_log(&server, &["GET /", " 200 ", "inbound|8080||"])?;
     Ok(())
 }
@@ -71,7 +74,7 @@ pub fn explain(workshop: &Workshop) -> Result<()> {
     let pod = workshop.pod("app=service-a")?;
     let status = workshop.trireme(&["mesh", "status"])?;
     for name in [&pod.name, "istio-ingressgateway"] {
-        ensure!(status.contains(name), "{name} is not in {status}");
+        ensure!(status.contains(name), "{name} is missing from {status}");
     }
     eventually("the route is explained", TIMEOUT, || {
         let text = workshop.trireme(&[
@@ -87,7 +90,7 @@ pub fn explain(workshop: &Workshop) -> Result<()> {
         for word in ["service-b", "dev-peterj", "virtual"] {
             ensure!(
                 text.to_lowercase().contains(word),
-                "{word} is not in {text}"
+                "{word} is missing from {text}"
             );
         }
         Ok(())
@@ -100,7 +103,7 @@ pub fn overrides(workshop: &Workshop) -> Result<()> {
     let pod = workshop.pod("app=service-a")?;
     workshop.with_cleanup(&["telemetry"], || {
         workshop.apply("telemetry")?;
-        eventually("the labels are others", TIMEOUT, || {
+        eventually("the label overrides are applied", TIMEOUT, || {
             workshop.via_gateway(crate::workshop::HOST, "/headers", &[])?;
             let text = workshop.metrics(&pod)?;
             let mut counts = text

@@ -8,7 +8,7 @@ use crate::workshop::{CHI_SQUARED_BOUND, HOST, TIMEOUT, Workshop, chi_squared, v
 /// A Gateway and a VirtualService lead a host name to service-a; other names lead nowhere.
 pub fn gateway(workshop: &Workshop) -> Result<()> {
     workshop.apply("gateway")?;
-    let (response, _) = eventually("the gateway leads to service-a", TIMEOUT, || {
+    let (response, _) = eventually("the gateway routes to service-a", TIMEOUT, || {
         let response = workshop.via_gateway(HOST, "/", &[])?;
         ensure!(response.status == 200, "{response:?}");
         Ok(response)
@@ -30,7 +30,7 @@ pub fn split(workshop: &Workshop) -> Result<()> {
         workshop.apply(name)?;
         // In force once so many answers in a row fit: before, the third version answers a third of
         // all, or the other split's share is far off.
-        eventually(&format!("{name} is in force"), TIMEOUT, || {
+        eventually(&format!("{name} is applied"), TIMEOUT, || {
             let counts = workshop.versions(40)?;
             let of = |version: &str| counts.get(version).copied().unwrap_or(0);
             let fits = if first > 0.5 {
@@ -57,7 +57,7 @@ pub fn split(workshop: &Workshop) -> Result<()> {
 pub fn subsets(workshop: &Workshop) -> Result<()> {
     workshop.reset()?;
     workshop.apply("subsets")?;
-    eventually("the routes are in force", TIMEOUT, || {
+    eventually("the routes are applied", TIMEOUT, || {
         for _ in 0..10 {
             let version = workshop.version(&[("end-user", "peterj")])?;
             ensure!(version == "v3", "{version}");
@@ -76,7 +76,7 @@ pub fn subsets(workshop: &Workshop) -> Result<()> {
             let version = workshop.version(&headers)?;
             ensure!(
                 version == expected,
-                "{headers:?}: {version}, not {expected}"
+                "{headers:?} was routed to {version}, expected {expected}"
             );
         }
     }
@@ -94,7 +94,7 @@ pub fn unresolved_destinations(workshop: &Workshop) -> Result<()> {
     let printed = workshop.apply("nowhere")?;
     ensure!(
         printed.contains("Warning") && printed.contains("ghost"),
-        "kubectl passes a warning on: {printed}"
+        "expected a warning from kubectl: {printed}"
     );
     let get = ["get", "virtualservice", "service-b"];
     let condition = || -> Result<(String, String)> {
@@ -102,25 +102,34 @@ pub fn unresolved_destinations(workshop: &Workshop) -> Result<()> {
         let conditions = object["status"]["conditions"].as_array();
         let mut conditions = conditions.into_iter().flatten();
         let found = conditions.find(|it| it["type"] == "ResolvedRefs");
-        let found = found.with_context(|| format!("no condition: {}", object["status"]))?;
+        let found = found.with_context(|| {
+            format!(
+                "the ResolvedRefs condition is missing: {}",
+                object["status"]
+            )
+        })?;
         let text = |name: &str| found[name].as_str().unwrap_or_default().to_owned();
         Ok((text("status"), text("message")))
     };
-    eventually("its condition names both", TIMEOUT, || {
-        let (status, message) = condition()?;
-        ensure!(
-            status == "False" && message.contains("ghost") && message.contains("none"),
-            "{status}: {message}"
-        );
-        Ok(())
-    })?;
+    eventually(
+        "the condition names both unresolved references",
+        TIMEOUT,
+        || {
+            let (status, message) = condition()?;
+            ensure!(
+                status == "False" && message.contains("ghost") && message.contains("none"),
+                "{status}: {message}"
+            );
+            Ok(())
+        },
+    )?;
     let events = [
         "get",
         "events",
         "--field-selector",
         "involvedObject.name=service-b,involvedObject.kind=VirtualService",
     ];
-    eventually("an event says so", TIMEOUT, || {
+    eventually("a warning event is recorded", TIMEOUT, || {
         let events = workshop.kubectl.ok(&events)?;
         ensure!(
             events.contains("Warning") && events.contains("ghost"),
@@ -129,7 +138,7 @@ pub fn unresolved_destinations(workshop: &Workshop) -> Result<()> {
         Ok(())
     })?;
     workshop.apply("split-30-70")?;
-    eventually("its condition turns", TIMEOUT, || {
+    eventually("the condition becomes True", TIMEOUT, || {
         let (status, message) = condition()?;
         ensure!(status == "True", "{status}: {message}");
         Ok(())
@@ -152,10 +161,10 @@ pub fn gateway_api(workshop: &Workshop) -> Result<()> {
             let gateway = workshop.kubectl.json(&["get", "gtw", name])?;
             let address = gateway["status"]["addresses"][0]["value"]
                 .as_str()
-                .context("an address")?;
+                .context("Gateway has no address")?;
             let address = std::net::SocketAddr::new(address.parse()?, port);
             eventually(
-                &format!("Gateway {name} leads to service-b"),
+                &format!("Gateway {name} routes to service-b"),
                 TIMEOUT,
                 || {
                     let response = e2e::http::get(address, "api.example.com", "/answer/202", &[])?;
@@ -172,7 +181,7 @@ pub fn gateway_api(workshop: &Workshop) -> Result<()> {
         );
         Ok(())
     })?;
-    eventually("its proxy goes", TIMEOUT, || {
+    eventually("the Gateway's proxy is deleted", TIMEOUT, || {
         workshop.kubectl.fails(&["get", "deployment", "own-istio"])
     })
     .map(drop)

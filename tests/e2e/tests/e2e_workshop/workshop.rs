@@ -42,7 +42,9 @@ impl Workshop {
     pub fn open(cluster: Cluster) -> Result<Self> {
         let kubectl = cluster.kubectl(KUBECTL)?;
         let node = cluster.machine("node-1")?;
-        let node = node["namespace"].as_str().context("the node's namespace")?;
+        let node = node["namespace"]
+            .as_str()
+            .context("node has no network namespace")?;
         let service = [
             "-n",
             "istio-system",
@@ -54,10 +56,10 @@ impl Workshop {
         let address = &service["status"]["loadBalancer"]["ingress"][0]["ip"];
         let address = address
             .as_str()
-            .with_context(|| format!("the gateway's address: {}", service["status"]))?;
+            .with_context(|| format!("the gateway has no address: {}", service["status"]))?;
         ensure!(
             cluster.up_printed.contains(&format!("http://{address}/")),
-            "trireme up says where the gateway is: {}",
+            "trireme up did not print the gateway address: {}",
             cluster.up_printed
         );
         Ok(Workshop {
@@ -84,7 +86,7 @@ impl Workshop {
             self.wait_for_rollout("default", name)?;
         }
         let pods = self.pods("default", "app=service-a")?;
-        let pod = pods.first().context("a pod of service-a")?;
+        let pod = pods.first().context("service-a has no pod")?;
         self.service_a = Some(SocketAddr::new(pod.ip, 8080));
         Ok(())
     }
@@ -92,14 +94,17 @@ impl Workshop {
     /// Applies one of the workshop's manifests; answers what kubectl said on both outputs.
     pub fn apply(&self, name: &str) -> Result<String> {
         let path = manifest(name);
-        let path = path.to_str().context("a path that is text")?;
+        let path = path.to_str().context("path is not valid UTF-8")?;
         let output = self.kubectl.run(&["apply", "-f", path])?;
         let text = format!(
             "{}{}",
             String::from_utf8_lossy(&output.stdout),
             String::from_utf8_lossy(&output.stderr)
         );
-        ensure!(output.status.success(), "kubectl apply of {name}: {text}");
+        ensure!(
+            output.status.success(),
+            "kubectl apply of {name} failed: {text}"
+        );
         Ok(text)
     }
 
@@ -180,7 +185,7 @@ impl Workshop {
             .kubectl
             .json(&["-n", namespace, "get", "pods", "-l", selector])?;
         let mut pods = Vec::new();
-        for item in list["items"].as_array().context("a list")? {
+        for item in list["items"].as_array().context("response has no items")? {
             if item["metadata"]["deletionTimestamp"].is_string() {
                 continue;
             }
@@ -190,7 +195,7 @@ impl Workshop {
                 uid: text(&item["metadata"]["uid"]),
                 ip: text(&item["status"]["podIP"])
                     .parse()
-                    .context("a pod's address")?,
+                    .context("pod has no valid IP")?,
                 node: text(&item["spec"]["nodeName"]),
             });
         }
@@ -199,7 +204,11 @@ impl Workshop {
 
     pub fn pod(&self, selector: &str) -> Result<Pod> {
         let mut pods = self.pods("default", selector)?;
-        ensure!(pods.len() == 1, "{} pods of {selector}", pods.len());
+        ensure!(
+            pods.len() == 1,
+            "expected one pod, found {} for {selector}",
+            pods.len()
+        );
         Ok(pods.remove(0))
     }
 
@@ -231,7 +240,7 @@ impl Workshop {
 
     /// Asks service-a's pod; at `/` it calls service-b, at `/call/HOST/PATH` whom it is told.
     pub fn call_service_a(&self, path: &str, headers: &[(&str, &str)]) -> Result<Response> {
-        let address = self.service_a.context("service-a runs")?;
+        let address = self.service_a.context("service-a has not been started")?;
         self.direct(address, path, headers)
     }
 
@@ -291,14 +300,17 @@ impl Workshop {
 
     /// An access log line of the pod's proxy that has all the words.
     pub fn wait_for_access_log(&self, pod: &Pod, words: &[&str]) -> Result<String> {
-        let what = format!("{}'s proxy logs {words:?}", pod.name);
+        let what = format!("the sidecar of {} logs {words:?}", pod.name);
         let (line, _) = eventually(&what, TIMEOUT, || {
             let log = self.log(pod, "istio-proxy")?;
             let mut lines = log.lines();
             let found = lines.find(|line| words.iter().all(|word| line.contains(word)));
             found.map(str::to_owned).with_context(|| {
                 let all: Vec<&str> = log.lines().collect();
-                format!("its end: {}", all[all.len().saturating_sub(5)..].join("\n"))
+                format!(
+                    "last log lines: {}",
+                    all[all.len().saturating_sub(5)..].join("\n")
+                )
             })
         })?;
         Ok(line)
@@ -319,7 +331,7 @@ impl Workshop {
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
         ensure!(
             output.status.success(),
-            "trireme {}: {text}{}",
+            "trireme {} failed: {text}{}",
             words.join(" "),
             String::from_utf8_lossy(&output.stderr)
         );

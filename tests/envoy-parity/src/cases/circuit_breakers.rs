@@ -65,7 +65,7 @@ fn case(name: &str, thresholds: Value, extra: Value, count: usize, priority: &'s
                     "during": during,
                     "after": after.status,
                     "counters": fixture.counters("a", COUNTERS).await?,
-                    "at rest": fixture.counters("a", GAUGES).await?,
+                    "idle": fixture.counters("a", GAUGES).await?,
                 }),
                 ..Observation::default()
             })
@@ -78,56 +78,56 @@ pub fn cases() -> Vec<Case> {
     let once = |limits: Value| json!([limits]);
     vec![
         case(
-            "one connection, one waits",
+            "one connection, one pending request",
             once(one_at_a_time()),
             json!({}),
             5,
             "DEFAULT",
         ),
         case(
-            "one connection, nobody waits",
+            "one connection, no pending requests",
             once(json!({ "max_connections": 1, "max_pending_requests": 0 })),
             json!({}),
             3,
             "DEFAULT",
         ),
         case(
-            "two connections, two wait",
+            "two connections, two pending requests",
             once(json!({ "max_connections": 2, "max_pending_requests": 2 })),
             json!({}),
             7,
             "DEFAULT",
         ),
         case(
-            "three requests",
+            "max_requests 3",
             once(json!({ "max_requests": 3 })),
             json!({}),
             6,
             "DEFAULT",
         ),
         case(
-            "no request",
+            "max_requests 0",
             once(json!({ "max_requests": 0 })),
             json!({}),
             2,
             "DEFAULT",
         ),
         case(
-            "of high priority",
+            "high priority",
             json!([merged(one_at_a_time(), json!({ "priority": "HIGH" }))]),
             json!({}),
             5,
             "HIGH",
         ),
         case(
-            "of high priority, asked by default",
+            "high-priority limits, default-priority route",
             json!([merged(one_at_a_time(), json!({ "priority": "HIGH" }))]),
             json!({}),
             5,
             "DEFAULT",
         ),
         case(
-            "as the slides have it",
+            "one connection, one pending request, one request per connection",
             once(one_at_a_time()),
             json!({ "typed_extension_protocol_options": {
                 "envoy.extensions.upstreams.http.v3.HttpProtocolOptions": crate::config::typed(

@@ -34,8 +34,8 @@ const KEEPALIVE_MINUTES: u64 = 10;
 
 pub fn cases() -> Vec<Case> {
     vec![
-        expect_continue("a client that expects 100", "/"),
-        expect_continue("a client that expects 100 of no route", "/elsewhere"),
+        expect_continue("100-continue", "/"),
+        expect_continue("100-continue without a route", "/elsewhere"),
         cancelled(101),
         // More than may be cancelled young.
         cancelled(300),
@@ -45,13 +45,13 @@ pub fn cases() -> Vec<Case> {
         proxy_protocol("HTTP", 2),
         proxy_protocol("TCP", 1),
         proxy_protocol("TCP", 2),
-        tcp_keepalive("idle and probed", true),
-        tcp_keepalive("idle and not probed", false),
+        tcp_keepalive("TCP keepalive enabled", true),
+        tcp_keepalive("TCP keepalive disabled", false),
         streams(2, 3),
         streams(100, 1),
-        max_duration("too old for another request", SHORT_DURATION, 2),
+        max_duration("max_connection_duration exceeded", SHORT_DURATION, 2),
         max_duration(
-            "young enough for another request",
+            "max_connection_duration not exceeded",
             1_000 * SHORT_DURATION,
             1,
         ),
@@ -72,12 +72,15 @@ where
         }
         sleep(POLL_INTERVAL).await;
     }
-    bail!("not within {} s: {what}", WAIT_TIMEOUT.as_secs())
+    bail!(
+        "timed out after {} s waiting until {what}",
+        WAIT_TIMEOUT.as_secs()
+    )
 }
 
 /// Waits until requests of these numbers are at a server.
 async fn wait_for_arrival(fixture: &Fixture, numbers: std::ops::Range<usize>) -> Result<()> {
-    until("the requests reach a server", || {
+    until("the requests reach an upstream", || {
         let all = numbers.clone().all(|it| !fixture.attempts(it).is_empty());
         std::future::ready(Ok(all.then_some(())))
     })
@@ -154,7 +157,9 @@ fn expect_continue(name: &str, target: &'static str) -> Case {
         let mut stream = TcpStream::connect(fixture.scope.listener).await?;
         stream.write_all(head.as_bytes()).await?;
         let first = client::read_head(&mut stream, &mut Vec::new()).await?;
-        let first = first.context("no word")?.line;
+        let first = first
+            .context("the connection closed without a response")?
+            .line;
         if target != "/" {
             return Ok(json!({ "first": first }).into());
         }
@@ -181,9 +186,12 @@ fn cancelled(count: usize) -> Case {
         }
         wait_for_arrival(&fixture, 0..count).await?;
         sleep(OLD_STREAM_AGE).await;
-        ensure!(held.try_join_next().is_none(), "one has ended by itself");
+        ensure!(
+            held.try_join_next().is_none(),
+            "a stream ended before it was cancelled"
+        );
         held.shutdown().await;
-        until("all of them have ended", || async {
+        until("all cancelled streams have ended", || async {
             let active = fixture.http_counters(&["downstream_rq_active"]).await?;
             Ok((active["downstream_rq_active"] == 0).then_some(()))
         })
@@ -196,13 +204,13 @@ fn cancelled(count: usize) -> Case {
 }
 
 fn cancelled_in_the_log() -> Case {
-    let name = "a cancelled stream in the log";
+    let name = "access log of a cancelled stream";
     let configuration = |scope: &CaseScope| http_without_timeout(scope, json!({}));
     Case::new(GROUP, name, 1, configuration, |fixture| async move {
         let connection = Connection::open(fixture.scope.listener).await?;
         let request = hanging_request().header("x-key", &fixture.key(0));
         tokio::select! {
-            result = connection.send(&request) => bail!("it has ended by itself: {result:?}"),
+            result = connection.send(&request) => bail!("the stream ended before it was cancelled: {result:?}"),
             arrival = wait_for_arrival(&fixture, 0..1) => arrival?,
         }
         Ok(json!(fixture.log_lines(1).await?).into())
@@ -239,13 +247,16 @@ fn certificate_rotation() -> Case {
             ..http_without_timeout(scope, json!({ "transport_socket": socket }))
         }
     };
-    let name = "a busy pool takes a new certificate";
+    let name = "busy pool uses a rotated certificate";
     Case::new(GROUP, name, 1, configuration, |fixture| async move {
         let presented =
             |number| fixture.upstream_requests(number)[0]["request"]["tls"]["client"].clone();
         let mut held = JoinSet::new();
         hold(&fixture, 0, &mut held).await?;
-        ensure!(presented(0).is_string(), "no certificate at first");
+        ensure!(
+            presented(0).is_string(),
+            "the first connection presented no certificate"
+        );
         let (secret, certificate) = client_secret(&fixture.scope.name)?;
         fixture.proxy.change(&Resources {
             secrets: vec![secret],
@@ -261,10 +272,13 @@ fn certificate_rotation() -> Case {
             if presented(number) == certificate {
                 break;
             }
-            ensure!(begin.elapsed() < WAIT_TIMEOUT, "the old one is still shown");
+            ensure!(
+                begin.elapsed() < WAIT_TIMEOUT,
+                "the proxy still presents the old certificate"
+            );
             sleep(POLL_INTERVAL).await;
         }
-        Ok(json!({ "the first request goes on": held.try_join_next().is_none() }).into())
+        Ok(json!({ "first request still active": held.try_join_next().is_none() }).into())
     })
 }
 
@@ -284,7 +298,7 @@ fn proxy_protocol(protocol: &'static str, version: u8) -> Case {
             _ => http_without_timeout(scope, extra),
         }
     };
-    let name = format!("{protocol} announced by the PROXY protocol {version}");
+    let name = format!("{protocol} with PROXY protocol v{version}");
     Case::new(GROUP, name, 1, configuration, move |fixture| async move {
         let mut list = Vec::new();
         for number in 0..2 {
@@ -296,7 +310,7 @@ fn proxy_protocol(protocol: &'static str, version: u8) -> Case {
             ensure!(seen[0].is_object(), "{response:?}");
             let received = seen[0]["request"]["announced"].take();
             let expected = json!({ "version": version, "from": client, "to": "LISTENER" });
-            ensure!(received == expected, "{received} for {expected}");
+            ensure!(received == expected, "expected {expected}, got {received}");
             list.push(json!({ "response": response.json(), "upstream": seen }));
         }
         Ok(Value::from(list).into())
@@ -313,7 +327,7 @@ fn minutes_to_probe(server: SocketAddr) -> Result<Option<u64>> {
     const ESTABLISHED: &str = "01";
     const TICKS_A_MINUTE: u64 = 6_000;
     let SocketAddr::V4(server) = server else {
-        bail!("{server} is not of IPv4");
+        bail!("{server} is not an IPv4 address");
     };
     let address = u32::from_ne_bytes(server.ip().octets());
     let remote = format!("{address:08X}:{:04X}", server.port());
@@ -347,14 +361,17 @@ fn tcp_keepalive(name: &str, enabled: bool) -> Case {
         let check = || std::future::ready(minutes_to_probe(own_host(&fixture.scope)));
         let minutes = until("the connection is idle", check).await?;
         let expected = if enabled { KEEPALIVE_MINUTES } else { 0 };
-        ensure!(minutes == expected, "a probe in {minutes} minutes");
+        ensure!(
+            minutes == expected,
+            "unexpected keepalive timer of {minutes} minutes"
+        );
         Ok(json!({ "status": status, "minutes": minutes }).into())
     })
 }
 
 /// Streams beyond the limit of a connection get another.
 fn streams(limit: u32, connections: u64) -> Case {
-    let name = format!("six streams, at most {limit} on each");
+    let name = format!("six streams, at most {limit} per connection");
     let configuration =
         move |scope: &CaseScope| http_without_timeout(scope, at_most_streams(limit));
     Case::new(GROUP, name, 1, configuration, move |fixture| async move {
@@ -390,7 +407,7 @@ fn tcp_max_duration() -> Case {
         let proxy = json!({ "max_downstream_connection_duration": seconds(SHORT_DURATION) });
         tcp_passthrough(scope, proxy, json!({}))
     };
-    let name = "TCP that is too old";
+    let name = "TCP max_downstream_connection_duration";
     Case::new(GROUP, name, 1, configuration, |fixture| async move {
         let response = fixture.send(0, &hanging_request()).await?;
         ensure!(response.duration > SHORT_DURATION / 2, "{response:?}");

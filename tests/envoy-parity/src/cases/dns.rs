@@ -25,7 +25,7 @@ pub fn cases() -> Vec<Case> {
 /// Gives every name one address, until they are all deleted.
 async fn serve(socket: &UdpSocket, address: IpAddr, deleted: &AtomicBool) -> Result<()> {
     let IpAddr::V4(address) = address else {
-        bail!("{address} is no address of IPv4");
+        bail!("{address} is not an IPv4 address");
     };
     let mut query = [0; 512];
     loop {
@@ -61,14 +61,14 @@ fn deleted() -> Case {
     };
     Case::new(
         "names",
-        "a name that is deleted",
+        "deleted name",
         1,
         configuration,
         |fixture| async move {
             let socket = UdpSocket::bind(loopback::name_server(fixture.scope.side)).await?;
             let (deleted, listener) = (AtomicBool::new(false), fixture.scope.listener);
             let wait_for_status = |status: u16| {
-                until("the proxy follows the name", move || async move {
+                until("the proxy applies the DNS change", move || async move {
                     let response = client::send(listener, &Request::get("/")).await?;
                     Ok((response.status == status).then_some(response.body))
                 })
@@ -79,8 +79,8 @@ fn deleted() -> Case {
                 wait_for_status(503).await
             };
             tokio::select! {
-                ended = serve(&socket, fixture.scope.hosts[0].ip(), &deleted) => bail!("the name server: {ended:?}"),
-                body = scenario => Ok(json!({ "words": body? }).into()),
+                ended = serve(&socket, fixture.scope.hosts[0].ip(), &deleted) => bail!("the DNS server stopped: {ended:?}"),
+                body = scenario => Ok(json!({ "body": body? }).into()),
             }
         },
     )

@@ -155,7 +155,7 @@ fn common_cases(grpc: bool) -> Vec<Case> {
         .header("content-type", "application/grpc");
     [
         (
-            "yes and no",
+            "allow and deny",
             REACHABLE,
             json!({}),
             vec![
@@ -166,56 +166,56 @@ fn common_cases(grpc: bool) -> Vec<Case> {
             ],
         ),
         (
-            "only whom a policy chooses",
+            "only requests that a policy selects",
             REACHABLE,
             enabled_by_shadow_policy("http"),
             vec![allowed.clone(), denied("/admin"), denied("/")],
         ),
         (
-            "some headers",
+            "allowed_headers",
             REACHABLE,
             json!({ "allowed_headers": names(&["x-key", "x-us"]) }),
             vec![allowed.clone()],
         ),
-        ("it fails", REACHABLE, json!({}), failing.clone()),
+        ("service error", REACHABLE, json!({}), failing.clone()),
         (
-            "it fails, with a status of ours",
+            "service error with status_on_error",
             REACHABLE,
             json!({ "status_on_error": { "code": 503 } }),
             failing.clone(),
         ),
         (
-            "it fails, which allows",
+            "service error with failure_mode_allow",
             REACHABLE,
             open.clone(),
             [failing, vec![denied("/")]].concat(),
         ),
         (
-            "it is silent",
+            "service timeout",
             REACHABLE,
             json!({}),
             vec![with_verdict("/", "hang", "hang")],
         ),
         (
-            "it is not there",
+            "service unreachable",
             UNREACHABLE,
             json!({}),
             vec![allowed.clone()],
         ),
         (
-            "it is not there, which allows",
+            "service unreachable with failure_mode_allow",
             UNREACHABLE,
             open,
             vec![allowed],
         ),
         (
-            "the whole body",
+            "whole request body",
             REACHABLE,
             body(false, false),
             bodies.to_vec(),
         ),
         (
-            "the body's beginning",
+            "partial request body",
             REACHABLE,
             body(true, true),
             bodies.to_vec(),
@@ -249,21 +249,21 @@ fn mutation_cases() -> Vec<Case> {
     vec![
         case(
             true,
-            "what it changes",
+            "header and query mutations",
             REACHABLE,
             json!({}),
             verdicts.to_vec(),
         ),
         case(
             false,
-            "what it changes by itself",
+            "default header forwarding",
             REACHABLE,
             json!({}),
             plans.to_vec(),
         ),
         case(
             false,
-            "what it may change",
+            "configured header forwarding",
             REACHABLE,
             settings,
             plans.to_vec(),
@@ -301,7 +301,7 @@ fn connection_case(name: &str, service: Service, chosen: bool, open: bool, statu
                 .send(0, &Request::get("/"))
                 .await
                 .map_or(0, |it| it.status);
-            anyhow::ensure!(actual == status, "{actual} instead of {status}");
+            anyhow::ensure!(actual == status, "expected status {status}, got {actual}");
             Ok(fixture.upstream_requests(0).into())
         },
     )
@@ -310,12 +310,12 @@ fn connection_case(name: &str, service: Service, chosen: bool, open: bool, statu
 pub fn cases() -> Vec<Case> {
     let denying: Service = |scope| scope.hosts[2];
     let connections = vec![
-        connection_case("yes", REACHABLE, true, false, 200),
-        connection_case("no", denying, true, true, 0),
-        connection_case("nobody asks", denying, false, false, 200),
-        connection_case("it is not there", UNREACHABLE, true, false, 0),
+        connection_case("allow", REACHABLE, true, false, 200),
+        connection_case("deny", denying, true, true, 0),
+        connection_case("not selected by a policy", denying, false, false, 200),
+        connection_case("service unreachable", UNREACHABLE, true, false, 0),
         connection_case(
-            "it is not there, which allows",
+            "service unreachable with failure_mode_allow",
             UNREACHABLE,
             true,
             true,

@@ -72,11 +72,11 @@ fn sampled(name: &str, fault: Value, shares: &[(&'static str, f64)]) -> Case {
             *sample.entry(class).or_insert(0) += 1;
         }
         Ok(Observation {
-            samples: BTreeMap::from([("drawn".to_owned(), sample)]),
+            samples: BTreeMap::from([("outcomes".to_owned(), sample)]),
             ..Observation::default()
         })
     })
-    .expecting("drawn", shares)
+    .expecting("outcomes", shares)
 }
 
 pub fn cases() -> Vec<Case> {
@@ -85,16 +85,16 @@ pub fn cases() -> Vec<Case> {
     let plain = || Request::get("/");
     vec![
         timed("abort", abort(418, 100), plain()),
-        timed("abort of none", abort(418, 0), plain()),
+        timed("abort of 0 percent", abort(418, 0), plain()),
         timed("delay", delay("0.3s", 100), plain()),
-        timed("delay of none", delay("0.3s", 0), plain()),
+        timed("delay of 0 percent", delay("0.3s", 0), plain()),
         timed(
             "delay and abort",
             merged(delay("0.2s", 100), abort(500, 100)),
             plain(),
         ),
         timed(
-            "abort of gRPC",
+            "gRPC abort",
             json!({ "abort": merged(json!({ "grpc_status": 14 }), percent(100)) }),
             plain()
                 .method("POST")

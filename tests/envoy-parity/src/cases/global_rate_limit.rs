@@ -69,7 +69,7 @@ fn case(
                     let response = fixture.send(number, request).await?;
                     list.push(json!({
                         "response": response.json(),
-                        "asked and sent": fixture.upstream_requests_with(number, false),
+                        "upstream requests": fixture.upstream_requests_with(number, false),
                         "log": fixture.log(number).await?,
                     }));
                 }
@@ -99,21 +99,21 @@ pub fn cases() -> Vec<Case> {
     ];
     vec![
         case(
-            "within and over",
+            "within and over the limit",
             json!({}),
             default_actions(),
             reachable,
             three.clone(),
         ),
         case(
-            "over, with the service's body",
+            "over the limit, with the service's body",
             json!({}),
             json!([{ "actions": [header("x-key", "key"), header("x-limit", "limit"), header("x-body", "body")] }]),
             reachable,
             vec![with_limit("over").header("x-body", "yes")],
         ),
         case(
-            "no such header",
+            "descriptor header missing",
             json!({}),
             default_actions(),
             reachable,
@@ -136,42 +136,42 @@ pub fn cases() -> Vec<Case> {
             ],
         ),
         case(
-            "another status",
+            "custom status",
             json!({ "rate_limited_status": { "code": "ServiceUnavailable" } }),
             default_actions(),
             reachable,
             vec![with_limit("over")],
         ),
         case(
-            "a service that fails",
+            "service error",
             json!({}),
             default_actions(),
             reachable,
             vec![with_limit("broken")],
         ),
         case(
-            "a service that fails, which denies",
+            "service error with failure_mode_deny",
             json!({ "failure_mode_deny": true }),
             default_actions(),
             reachable,
             vec![with_limit("broken")],
         ),
         case(
-            "no service",
+            "service unreachable",
             json!({}),
             default_actions(),
             dead,
             vec![with_limit("over")],
         ),
         case(
-            "no service, which denies",
+            "service unreachable with failure_mode_deny",
             json!({ "failure_mode_deny": true }),
             default_actions(),
             dead,
             vec![with_limit("within")],
         ),
         case(
-            "without the header for it",
+            "x-envoy-ratelimited disabled",
             json!({ "disable_x_envoy_ratelimited_header": true }),
             default_actions(),
             reachable,

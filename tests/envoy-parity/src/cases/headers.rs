@@ -93,7 +93,7 @@ pub fn cases() -> Vec<Case> {
         both(),
     ));
     cases.push(case(
-        "levels, the widest last",
+        "levels, most specific wins",
         level("route"),
         level("host"),
         merged(
@@ -131,7 +131,7 @@ pub fn cases() -> Vec<Case> {
 fn weighted() -> Case {
     Case::exchanges(
         GROUP,
-        "of a weighted destination",
+        "weighted cluster",
         1,
         |scope| {
             let destination = |name: &str, weight: u32| {

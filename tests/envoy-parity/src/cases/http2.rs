@@ -20,9 +20,9 @@ enum Sides {
 impl Sides {
     fn name(self) -> &'static str {
         match self {
-            Sides::Upstream => "behind",
-            Sides::Downstream => "in front",
-            Sides::Both => "on both sides",
+            Sides::Upstream => "upstream",
+            Sides::Downstream => "downstream",
+            Sides::Both => "both sides",
         }
     }
 
@@ -99,8 +99,8 @@ fn case(sides: Sides, name: &str, action: Value, extra: Value, requests: Vec<Req
 /// Several at once: of one connection, and within the cluster's limit.
 fn concurrent(sides: Sides, limit: u32) -> Case {
     let name = match limit {
-        0 => format!("{}: twenty at once", sides.name()),
-        _ => format!("{}: six at once, at most {limit}", sides.name()),
+        0 => format!("{}: twenty concurrent requests", sides.name()),
+        _ => format!("{}: six concurrent requests, at most {limit}", sides.name()),
     };
     let count = if limit == 0 { 20 } else { 6 };
     Case::new(
@@ -156,7 +156,7 @@ pub fn cases() -> Vec<Case> {
         all.extend([
             case(
                 sides,
-                "requests and answers",
+                "requests and responses",
                 json!({}),
                 json!({}),
                 vec![
@@ -185,7 +185,7 @@ pub fn cases() -> Vec<Case> {
             ),
             case(
                 sides,
-                "a time limit",
+                "timeout",
                 json!({ "timeout": "0.3s" }),
                 json!({}),
                 vec![get("/").plan("*=hang"), get("/")],
@@ -204,7 +204,7 @@ pub fn cases() -> Vec<Case> {
         all.extend([
             case(
                 sides,
-                "a stream that is reset",
+                "stream reset",
                 json!({}),
                 json!({}),
                 vec![get("/").plan("*=reset"), get("/")],

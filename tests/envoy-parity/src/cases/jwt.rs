@@ -146,9 +146,9 @@ fn signatures(cases: &mut Vec<Case>) {
         let key = |more| merged(trusted.key(algorithm), more);
         let old = merged(untrusted.key(algorithm), json!({ "kid": "old" }));
         for (name, good, list) in [
-            ("a bare key", 4, json!([key(json!({}))])),
+            ("key without kid or alg", 4, json!([key(json!({}))])),
             (
-                "a key with name and algorithm",
+                "key with kid and alg",
                 3,
                 json!([key(json!({ "kid": "now", "alg": algorithm }))]),
             ),
@@ -157,7 +157,7 @@ fn signatures(cases: &mut Vec<Case>) {
                 3,
                 json!([old, key(json!({ "kid": "now" }))]),
             ),
-            ("a key that was withdrawn", 0, json!([old])),
+            ("rotated-out key", 0, json!([old])),
         ] {
             cases.push(verdict_case(
                 &format!("{algorithm}, {name}"),
@@ -195,7 +195,7 @@ fn invalid_tokens(cases: &mut Vec<Case>) {
             ],
         ),
         (
-            "a public key as a secret",
+            "public key as HMAC secret",
             vec![
                 hs256_token(trusted.public_rsa(), &plain),
                 hs256_token(trusted.key("RS256").to_string().as_bytes(), &plain),
@@ -203,13 +203,13 @@ fn invalid_tokens(cases: &mut Vec<Case>) {
             ],
         ),
         (
-            "another algorithm than was used",
+            "mismatched algorithm",
             ["RS512", "PS256", "ES256", "EdDSA"]
                 .map(|it| with_header(json!({ "alg": it })))
                 .to_vec(),
         ),
         (
-            "a key of its own",
+            "embedded jwk",
             vec![untrusted.token("RS256", json!({ "jwk": untrusted.key("RS256") }), &plain)],
         ),
         (
@@ -217,7 +217,7 @@ fn invalid_tokens(cases: &mut Vec<Case>) {
             vec!["a".into(), "a.b".into(), "..".into(), format!("{good}.a")],
         ),
         (
-            "no base64",
+            "invalid base64",
             vec![
                 "a!.b.c".into(),
                 good.replacen('.', ".!", 1),
@@ -225,7 +225,7 @@ fn invalid_tokens(cases: &mut Vec<Case>) {
             ],
         ),
         (
-            "no JSON",
+            "invalid JSON",
             vec![
                 "AAAA.AAAA.AAAA".into(),
                 with_payload("{"),
@@ -234,7 +234,7 @@ fn invalid_tokens(cases: &mut Vec<Case>) {
             ],
         ),
         (
-            "a header of wrong kinds",
+            "header fields of wrong types",
             [
                 json!({ "alg": null }),
                 json!({ "alg": 1 }),
@@ -244,13 +244,13 @@ fn invalid_tokens(cases: &mut Vec<Case>) {
             .to_vec(),
         ),
         (
-            "names of wrong kinds",
+            "string claims of wrong types",
             ["iss", "sub", "jti", "aud"]
                 .map(|it| token(json!({ it: 7 })))
                 .to_vec(),
         ),
         (
-            "times of wrong kinds",
+            "time claims of wrong types",
             ["iat", "nbf", "exp"]
                 .map(|it| token(json!({ it: "7" })))
                 .to_vec(),
@@ -260,7 +260,7 @@ fn invalid_tokens(cases: &mut Vec<Case>) {
             [-1.0, 1e30].map(|it| token(json!({ "exp": it }))).to_vec(),
         ),
         (
-            "a token in a token",
+            "nested token",
             vec![trusted.token("RS256", json!({ "cty": "JWT" }), &good)],
         ),
         ("claims 5,000 deep", vec![with_payload(&deep)]),
@@ -269,18 +269,18 @@ fn invalid_tokens(cases: &mut Vec<Case>) {
             vec![format!("{good}{}", "A".repeat(50_000))],
         ),
         (
-            "a signature cut short",
+            "truncated signature",
             vec![good[..good.len() - 6].to_owned()],
         ),
         (
-            "clocks apart by minutes",
+            "outside the default clock skew",
             vec![
                 token(json!({ "exp": now - 120 })),
                 token(json!({ "nbf": now + 900 })),
             ],
         ),
         (
-            "another issuer, and none",
+            "wrong or missing issuer",
             [json!("b"), json!("A"), json!(null)]
                 .map(|it| token(json!({ "iss": it })))
                 .to_vec(),
@@ -288,7 +288,7 @@ fn invalid_tokens(cases: &mut Vec<Case>) {
     ] {
         let requests = [&good].into_iter().chain(&bad).map(bearer).collect();
         cases.push(verdict_case(
-            &format!("bad: {name}"),
+            &format!("invalid: {name}"),
             required(json!({})),
             1,
             requests,
@@ -302,7 +302,7 @@ fn invalid_tokens(cases: &mut Vec<Case>) {
     ];
     let requests = times.map(|(name, time)| bearer(token(json!({ name: time }))));
     cases.push(verdict_case(
-        "clocks may be an hour apart",
+        "clock skew of one hour",
         required(json!({ "clock_skew_seconds": 3600 })),
         2,
         requests.to_vec(),
@@ -326,7 +326,7 @@ fn invalid_tokens(cases: &mut Vec<Case>) {
         json!({ "groups": vec!["a group of many"; 1500] }),
     ))];
     cases.push(verdict_case(
-        "a good one of 36,000 bytes",
+        "valid token of 36,000 bytes",
         required(json!({})),
         1,
         requests,
@@ -351,7 +351,7 @@ fn token_locations(cases: &mut Vec<Case>) {
         with("cookie", format!("session=\"{old}\"")),
     ];
     for (name, place) in [
-        ("the usual places", json!({})),
+        ("the default locations", json!({})),
         (
             "a header",
             json!({ "from_headers": [{ "name": "X-Token" }] }),
@@ -360,10 +360,10 @@ fn token_locations(cases: &mut Vec<Case>) {
             "a header, after a prefix",
             json!({ "from_headers": [{ "name": "x-token", "value_prefix": "token=" }] }),
         ),
-        ("a parameter", json!({ "from_params": ["token"] })),
+        ("a query parameter", json!({ "from_params": ["token"] })),
         ("a cookie", json!({ "from_cookies": ["session"] })),
     ] {
-        for (handling, forward) in [("taken out", false), ("passed on", true)] {
+        for (handling, forward) in [("removed", false), ("forwarded", true)] {
             let filter = required(merged(place.clone(), json!({ "forward": forward })));
             cases.push(case(
                 format!("in {name}, {handling}"),
@@ -398,7 +398,7 @@ fn requirements(cases: &mut Vec<Case>) {
     ];
     for (name, requires) in [
         ("one issuer", requires_provider("b")),
-        ("one issuer, or none", optional("a")),
+        ("one issuer, or missing", optional("a")),
         (
             "either issuer",
             any(json!([requires_provider("a"), requires_provider("b")])),
@@ -408,11 +408,11 @@ fn requirements(cases: &mut Vec<Case>) {
             all(json!([requires_provider("a"), requires_provider("b")])),
         ),
         (
-            "each issuer, or none",
+            "each issuer, or missing",
             all(json!([optional("a"), optional("b")])),
         ),
         (
-            "Istio's for two issuers",
+            "Istio's requirement for two issuers",
             any(json!([
                 requires_provider("a"),
                 requires_provider("b"),
@@ -420,15 +420,18 @@ fn requirements(cases: &mut Vec<Case>) {
             ])),
         ),
         (
-            "one issuer, or whatever",
+            "one issuer, or missing or failed",
             any(json!([requires_provider("a"), { "allow_missing_or_failed": {} }])),
         ),
-        ("whatever", json!({ "allow_missing_or_failed": {} })),
+        (
+            "missing or failed",
+            json!({ "allow_missing_or_failed": {} }),
+        ),
     ] {
         for (apart, place) in [
-            ("in one place", json!({})),
+            ("same location", json!({})),
             (
-                "in two places",
+                "different locations",
                 json!({ "from_headers": [{ "name": "x-b" }] }),
             ),
         ] {
@@ -454,7 +457,12 @@ fn requirements(cases: &mut Vec<Case>) {
         bearer(&signed[2]),
         bearer(&signed[3]),
     ];
-    cases.push(verdict_case("any good token, or none", filter, 2, requests));
+    cases.push(verdict_case(
+        "any valid token, or missing",
+        filter,
+        2,
+        requests,
+    ));
 }
 
 /// Also with what is logged and counted.
@@ -477,7 +485,7 @@ fn claims_to_headers() -> Case {
     );
     Case::new(
         GROUP,
-        "claims in headers, which no client writes",
+        "claims in headers, which clients cannot spoof",
         1,
         configuration(vec![filter], None),
         |fixture| async move {
@@ -533,44 +541,44 @@ fn claim_matching(cases: &mut Vec<Case>) {
     let settings = json!({ "clear_route_cache": true, "normalize_payload_in_metadata": { "space_delimited_claims": ["scope"] } });
     let tokens = jwt_filter(json!({ "a": provider("a", settings) }), optional("a"));
     for (name, path, value, invert) in [
-        ("a subject", "sub", is("jason"), false),
-        ("another subject", "sub", is("jason"), true),
+        ("subject", "sub", is("jason"), false),
+        ("inverted subject", "sub", is("jason"), true),
         (
             "any subject",
             "sub",
             json!({ "string_match": { "safe_regex": { "regex": ".+" } } }),
             false,
         ),
-        ("a text", "groups", is("ops"), false),
-        ("an element", "groups", has("ops"), false),
+        ("string claim", "groups", is("ops"), false),
+        ("list element", "groups", has("ops"), false),
         (
-            "a text or an element",
+            "string or list element",
             "groups",
             json!({ "or_match": { "value_matchers": [is("ops"), has("ops")] } }),
             false,
         ),
-        ("a word", "scope", has("write"), false),
-        ("a claim in a claim", "home.town", is("Minsk"), false),
-        ("a truth", "admin", json!({ "bool_match": true }), false),
+        ("space-delimited claim", "scope", has("write"), false),
+        ("nested claim", "home.town", is("Minsk"), false),
         (
-            "a number",
+            "boolean claim",
+            "admin",
+            json!({ "bool_match": true }),
+            false,
+        ),
+        (
+            "numeric claim",
             "age",
             json!({ "double_match": { "exact": 70 } }),
             false,
         ),
         (
-            "a range",
+            "numeric range",
             "age",
             json!({ "double_match": { "range": { "start": 7, "end": 70 } } }),
             false,
         ),
         ("presence", "home", json!({ "present_match": true }), false),
-        (
-            "no presence",
-            "age",
-            json!({ "present_match": false }),
-            false,
-        ),
+        ("absence", "age", json!({ "present_match": false }), false),
     ] {
         let path: Vec<Value> = ["payload"]
             .into_iter()
@@ -592,7 +600,7 @@ fn claim_matching(cases: &mut Vec<Case>) {
         }
         let route = json!({ "prefix": "/", "dynamic_metadata": [matcher] });
         cases.push(case(
-            format!("a route by {name}"),
+            format!("route by {name}"),
             vec![tokens.clone()],
             Some(route),
             requests.clone(),

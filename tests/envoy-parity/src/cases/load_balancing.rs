@@ -128,9 +128,15 @@ pub fn cases() -> Vec<Case> {
     let policy = |name: &str| json!({ "lb_policy": name });
     let mut cases = vec![
         in_order("round robin", 3, 3, even, json!({})),
-        in_order("round robin by weight", 2, 4, weighted(&[3, 1]), json!({})),
         in_order(
-            "round robin by weights",
+            "weighted round robin, two hosts",
+            2,
+            4,
+            weighted(&[3, 1]),
+            json!({}),
+        ),
+        in_order(
+            "weighted round robin, three hosts",
             3,
             9,
             weighted(&[5, 3, 1]),
@@ -145,42 +151,42 @@ pub fn cases() -> Vec<Case> {
             &thirds,
         ),
         sampled(
-            "least request by weight, idle",
+            "weighted least request, idle",
             3,
             weighted(&[4, 1, 1]),
             policy("LEAST_REQUEST"),
             &[("0", 4.0 / 6.0), ("1", 1.0 / 6.0), ("2", 1.0 / 6.0)],
         ),
         sampled(
-            "random by weight",
+            "random with weights",
             2,
             weighted(&[3, 1]),
             policy("RANDOM"),
             &[("0", 0.5), ("1", 0.5)],
         ),
         sampled(
-            "a healthy first priority",
+            "priority 0 healthy",
             3,
             prioritized(&[(0, UP), (0, UP), (1, UP)]),
             json!({}),
             &[("0", 0.5), ("1", 0.5), ("2", 0.0)],
         ),
         sampled(
-            "a first priority half healthy",
+            "priority 0 half healthy",
             3,
             prioritized(&[(0, UP), (0, DOWN), (1, UP)]),
             json!({}),
             &[("0", 0.7), ("2", 0.3)],
         ),
         sampled(
-            "a first priority three quarters healthy",
+            "priority 0 three quarters healthy",
             5,
             prioritized(&[(0, UP), (0, UP), (0, UP), (0, DOWN), (1, UP)]),
             json!({}),
             &[("0", third), ("1", third), ("2", third), ("4", 0.0)],
         ),
         sampled(
-            "a dead first priority",
+            "priority 0 unhealthy",
             3,
             prioritized(&[(0, DOWN), (0, DOWN), (1, UP)]),
             json!({}),
@@ -194,14 +200,14 @@ pub fn cases() -> Vec<Case> {
             &[("0", 0.25), ("1", 0.25), ("2", 0.25), ("3", 0.25)],
         ),
         sampled(
-            "no panic",
+            "panic mode disabled",
             4,
             prioritized(&[(0, UP), (0, DOWN), (0, DOWN), (0, DOWN)]),
             json!({ "common_lb_config": { "healthy_panic_threshold": { "value": 0 } } }),
             &[("0", 1.0)],
         ),
         sampled(
-            "nobody healthy and no panic",
+            "no healthy host, panic mode disabled",
             2,
             prioritized(&[(0, DOWN), (0, DOWN)]),
             json!({ "common_lb_config": { "healthy_panic_threshold": { "value": 0 } } }),
@@ -219,7 +225,7 @@ pub fn cases() -> Vec<Case> {
 
 fn localities() -> Case {
     sampled(
-        "localities by weight",
+        "weighted localities",
         3,
         |scope| {
             let group = |zone: &str, weight: u32, hosts: &[std::net::SocketAddr]| {
@@ -244,7 +250,7 @@ fn splits() -> Vec<Case> {
         ("split 98 to 2", [98, 2], 0.98),
         ("split 30 to 70", [30, 70], 0.3),
         ("split 1 to 2", [1, 2], 1.0 / 3.0),
-        ("split all to one", [100, 0], 1.0),
+        ("split 100 to 0", [100, 0], 1.0),
     ];
     kinds
         .into_iter()
@@ -292,7 +298,7 @@ fn hashes() -> Vec<Case> {
             true,
         ),
         (
-            "ring hash of a small ring",
+            "ring hash with a small ring",
             json!({ "lb_policy": "RING_HASH", "ring_hash_lb_config": {
                 "minimum_ring_size": 10, "maximum_ring_size": 10 } }),
             by_header(),
@@ -305,7 +311,7 @@ fn hashes() -> Vec<Case> {
             true,
         ),
         (
-            "Maglev of a small table",
+            "Maglev with a small table",
             json!({ "lb_policy": "MAGLEV", "maglev_lb_config": { "table_size": 7 } }),
             by_header(),
             true,
@@ -317,7 +323,7 @@ fn hashes() -> Vec<Case> {
             true,
         ),
         (
-            "ring hash by the source",
+            "ring hash by source IP",
             json!({ "lb_policy": "RING_HASH" }),
             json!({ "hash_policy": [{ "connection_properties": { "source_ip": true } }] }),
             true,
@@ -352,7 +358,7 @@ fn hashes() -> Vec<Case> {
         .collect();
     cases.push(Case::new(
         GROUP,
-        "ring hash by a cookie that is made",
+        "ring hash by a generated cookie",
         3,
         |scope| {
             let action = json!({ "hash_policy": [{ "cookie": { "name": "sticky", "ttl": "60s", "path": "/p" } }] });
@@ -397,14 +403,9 @@ fn subsets() -> Vec<Case> {
     };
     let kinds: [(&str, &'static str, &'static str, &[(&'static str, f64)]); 3] = [
         ("subset", "v1", "NO_FALLBACK", &[("0", 0.5), ("1", 0.5)]),
+        ("empty subset", "v3", "NO_FALLBACK", &[("503", 1.0)]),
         (
-            "subset that nobody is of",
-            "v3",
-            "NO_FALLBACK",
-            &[("503", 1.0)],
-        ),
-        (
-            "subset that nobody is of, any instead",
+            "empty subset with ANY_ENDPOINT fallback",
             "v3",
             "ANY_ENDPOINT",
             &[("0", 1.0 / 3.0), ("1", 1.0 / 3.0), ("2", 1.0 / 3.0)],
@@ -435,7 +436,7 @@ fn subsets() -> Vec<Case> {
 fn busy() -> Case {
     Case::new(
         GROUP,
-        "least request, one busy",
+        "least request, one busy host",
         2,
         |scope| {
             let own = cluster(

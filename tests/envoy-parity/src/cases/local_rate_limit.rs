@@ -43,7 +43,7 @@ pub fn cases() -> Vec<Case> {
         Case::exchanges(GROUP, "three", 1, limited(bucket(3, 3, "60s")), mixed),
         Case::exchanges(
             GROUP,
-            "three, with headers",
+            "three tokens, with response headers",
             1,
             limited(merged(
                 bucket(3, 3, "60s"),
@@ -54,7 +54,7 @@ pub fn cases() -> Vec<Case> {
         ),
         Case::exchanges(
             GROUP,
-            "another status",
+            "custom status",
             1,
             limited(merged(
                 bucket(1, 1, "60s"),
@@ -64,7 +64,7 @@ pub fn cases() -> Vec<Case> {
         ),
         Case::exchanges(
             GROUP,
-            "of gRPC",
+            "gRPC",
             1,
             limited(bucket(1, 1, "60s")),
             vec![
@@ -76,7 +76,7 @@ pub fn cases() -> Vec<Case> {
         ),
         Case::exchanges(
             GROUP,
-            "seen and not enforced",
+            "enabled but not enforced",
             1,
             limited(merged(
                 bucket(1, 1, "60s"),

@@ -54,7 +54,7 @@ fn counted_letters() -> Case {
         "/abcd_123?x=1",
     ];
     case(
-        "regex that counts letters",
+        "regex with a counted character class",
         json!({ "safe_regex": { "regex": r"/\w{8}" } }),
         targets.map(Request::get).to_vec(),
     )
@@ -69,29 +69,29 @@ fn paths() -> Vec<Case> {
     let kinds = [
         ("prefix", json!({ "prefix": "/a" })),
         ("prefix with a slash", json!({ "prefix": "/a/" })),
-        ("prefix of all", json!({ "prefix": "/" })),
+        ("root prefix", json!({ "prefix": "/" })),
         ("path", json!({ "path": "/a" })),
         ("path with a slash", json!({ "path": "/a/" })),
         ("regex", json!({ "safe_regex": { "regex": "/a[0-9]+" } })),
         (
-            "regex of all below",
+            "regex with a wildcard",
             json!({ "safe_regex": { "regex": "/a/.*" } }),
         ),
         (
-            "regex of an alternative",
+            "regex with an alternation",
             json!({ "safe_regex": { "regex": "/a|/b/.*" } }),
         ),
         ("separated prefix", json!({ "path_separated_prefix": "/a" })),
         (
-            "prefix in any case",
+            "case-insensitive prefix",
             json!({ "prefix": "/a", "case_sensitive": false }),
         ),
         (
-            "path in any case",
+            "case-insensitive path",
             json!({ "path": "/a/b", "case_sensitive": false }),
         ),
         (
-            "separated prefix in any case",
+            "case-insensitive separated prefix",
             json!({ "path_separated_prefix": "/a", "case_sensitive": false }),
         ),
     ];
@@ -131,7 +131,7 @@ fn headers() -> Vec<Case> {
     let kinds = [
         ("header exact", text(json!({ "exact": "gold" }))),
         (
-            "header exact in any case",
+            "header exact, case-insensitive",
             text(json!({ "exact": "gold", "ignore_case": true })),
         ),
         ("header prefix", text(json!({ "prefix": "gold" }))),
@@ -310,7 +310,7 @@ fn hosts() -> Vec<Case> {
             json!({}),
         ),
         (
-            "domains without a last resort",
+            "domains without a catch-all",
             &["a.test", "shop.*"],
             json!({}),
             json!({}),
@@ -361,7 +361,7 @@ fn order() -> Case {
     ]);
     Case::exchanges(
         GROUP,
-        "the first of several",
+        "first match wins",
         0,
         move |scope| Resources {
             listeners: vec![http(scope, any_host(routes.clone()), vec![], json!({}))],

@@ -104,7 +104,7 @@ async fn s_client(
     let mut client = command
         .kill_on_drop(true)
         .spawn()
-        .context("running openssl")?;
+        .context("failed to run openssl")?;
     let request = format!(
         "GET / HTTP/1.1\r\nhost: a\r\nx-key: {}\r\nconnection: close\r\n\r\n",
         fixture.key(number)
@@ -113,7 +113,7 @@ async fn s_client(
     let _ = client
         .stdin
         .take()
-        .context("its input")?
+        .context("openssl has no stdin")?
         .write_all(request.as_bytes())
         .await;
     let output = client.wait_with_output().await?;
@@ -147,36 +147,40 @@ pub fn cases() -> Vec<Case> {
     let now = [-5, 60];
     let issued_to = |identity| credential(identity, Signer::TrustedCa, now);
     vec![
-        case("one that may", issued_to(WEB), Some("200")),
+        case("authorized identity", issued_to(WEB), Some("200")),
         case(
-            "of another namespace",
+            "another namespace",
             issued_to("spiffe://cluster.local/ns/bank/sa/web"),
             Some("403"),
         ),
         case(
-            "of another trust domain",
+            "another trust domain",
             issued_to("spiffe://cluster.local.test/ns/shop/sa/web"),
             None,
         ),
         case(
-            "ended minutes ago",
+            "expired certificate",
             credential(WEB, Signer::TrustedCa, [-60, -2]),
             None,
         ),
         case(
-            "valid in some minutes",
+            "certificate not yet valid",
             credential(WEB, Signer::TrustedCa, [15, 60]),
             None,
         ),
         case(
-            "of a foreign authority",
+            "untrusted CA",
             credential(WEB, Signer::UntrustedCa, now),
             None,
         ),
-        case("self-made", credential(WEB, Signer::SelfSigned, now), None),
+        case(
+            "self-signed",
+            credential(WEB, Signer::SelfSigned, now),
+            None,
+        ),
         Case::new(
             GROUP,
-            "a suite that is not allowed",
+            "disallowed cipher suite",
             1,
             strict,
             move |fixture| async move {

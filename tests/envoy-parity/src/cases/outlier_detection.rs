@@ -96,7 +96,7 @@ fn ejected(name: &str, number_of_hosts: usize, plan: &'static str, settings: Val
             let mut times = BTreeMap::new();
             for (index, share) in shares.into_iter().enumerate() {
                 times.insert(
-                    format!("requests of host {index}"),
+                    format!("requests to host {index}"),
                     (number(share), COUNT_TOLERANCE),
                 );
             }
@@ -120,7 +120,7 @@ fn ejected(name: &str, number_of_hosts: usize, plan: &'static str, settings: Val
     )
 }
 
-#[expect(clippy::cast_precision_loss, reason = "a few dozen")]
+#[expect(clippy::cast_precision_loss, reason = "counts are a few dozen")]
 fn number(count: usize) -> f64 {
     count as f64
 }
@@ -134,9 +134,9 @@ pub fn cases() -> Vec<Case> {
         )
     };
     vec![
-        ejected("three errors", 3, "0=500", json!({})),
+        ejected("three consecutive errors", 3, "0=500", json!({})),
         ejected(
-            "two errors and a success",
+            "errors below the threshold",
             3,
             "0=500",
             json!({ "consecutive_5xx": 30 }),
@@ -144,59 +144,54 @@ pub fn cases() -> Vec<Case> {
         ejected("one error", 2, "0=503", json!({ "consecutive_5xx": 1 })),
         ejected("no errors", 3, "0=404", json!({})),
         ejected("gateway errors", 3, "0=502", gateway(json!({}))),
-        ejected(
-            "errors that are no gateway's",
-            3,
-            "0=500",
-            gateway(json!({})),
-        ),
+        ejected("non-gateway errors", 3, "0=500", gateway(json!({}))),
         ejected("resets", 3, "0=reset", json!({})),
         ejected(
-            "at most 10 percent of three",
+            "at most 10 percent of three hosts",
             3,
             "0=500",
             json!({ "max_ejection_percent": 10 }),
         ),
         ejected(
-            "at most 50 percent of two",
+            "at most 50 percent of two hosts",
             2,
             "*=500",
             json!({ "max_ejection_percent": 50 }),
         ),
         ejected(
-            "at most 50 percent of three",
+            "at most 50 percent of three hosts",
             3,
             "*=500",
             json!({ "max_ejection_percent": 50 }),
         ),
         ejected(
-            "at most 34 percent of three",
+            "at most 34 percent of three hosts",
             3,
             "*=500",
             json!({ "max_ejection_percent": 34 }),
         ),
-        ejected("all of two", 2, "*=500", json!({})),
+        ejected("both of two hosts", 2, "*=500", json!({})),
         ejected(
-            "seen and not enforced",
+            "detected but not enforced",
             3,
             "0=500",
             json!({ "enforcing_consecutive_5xx": 0 }),
         ),
         ejected(
-            "resets as of local origin",
+            "resets as local origin failures",
             3,
             "0=reset",
             json!({ "split_external_local_origin_errors": true, "consecutive_local_origin_failure": 2,
                 "enforcing_consecutive_local_origin_failure": 100 }),
         ),
         ejected(
-            "errors beside those of local origin",
+            "5xx with local origin errors split",
             3,
             "0=500",
             json!({ "split_external_local_origin_errors": true, "consecutive_local_origin_failure": 2 }),
         ),
-        ejection_time("back after the ejection time", 1),
-        ejection_time("back after twice the ejection time", 2),
+        ejection_time("returns after the ejection time", 1),
+        ejection_time("returns after twice the ejection time", 2),
         sweeps(
             "success rate",
             json!({ "enforcing_success_rate": 100, "enforcing_consecutive_5xx": 0,
@@ -261,7 +256,7 @@ fn ejection_time(name: &'static str, ejection: usize) -> Case {
                     tokio::time::sleep(Duration::from_millis(10)).await;
                 }
             }
-            #[expect(clippy::cast_precision_loss, reason = "one or two")]
+            #[expect(clippy::cast_precision_loss, reason = "the value is 0 or 1")]
             let tolerance = TOLERANCE_MS + BASE_MS * 0.05 * (ejection - 1) as f64;
             Ok(Observation {
                 exact: fixture.counters("a", ENFORCED).await?,

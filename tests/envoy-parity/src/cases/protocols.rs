@@ -72,7 +72,7 @@ pub fn cases() -> Vec<Case> {
             .to_vec(),
         ),
         plain(
-            "a body",
+            "request body",
             json!({}),
             vec![
                 get().method("POST").body("some text"),
@@ -91,9 +91,9 @@ pub fn cases() -> Vec<Case> {
             json!({}),
             vec![get().plan("*=204-long")],
         ),
-        plain("an answer cut short", json!({}), vec![get().plan("*=half")]),
+        plain("truncated response", json!({}), vec![get().plan("*=half")]),
         plain(
-            "no answer",
+            "no response",
             json!({}),
             vec![get().plan("*=reset"), get().plan("*=close")],
         ),
@@ -103,14 +103,14 @@ pub fn cases() -> Vec<Case> {
             vec![get().header("x-long", &long)],
         ),
         plain(
-            "headers too many",
+            "too many headers",
             json!({}),
             vec![(0..120).fold(get(), |request, number| {
                 request.header(&format!("x-{number}"), "v")
             })],
         ),
         plain(
-            "hop by hop",
+            "hop-by-hop headers",
             json!({}),
             vec![
                 get().header("connection", "close"),
@@ -120,7 +120,7 @@ pub fn cases() -> Vec<Case> {
             ],
         ),
         plain(
-            "headers that the connection names",
+            "headers listed in Connection",
             json!({}),
             vec![
                 get()
@@ -134,7 +134,7 @@ pub fn cases() -> Vec<Case> {
             ],
         ),
         plain(
-            "a query that is not escaped",
+            "unescaped query",
             json!({}),
             vec![Request::get("/q?a=\"b\"&c=<d>")],
         ),
@@ -149,7 +149,7 @@ pub fn cases() -> Vec<Case> {
             ],
         ),
         plain(
-            "forwarded, the address added",
+            "use_remote_address",
             json!({ "use_remote_address": true }),
             vec![
                 get(),
@@ -158,22 +158,22 @@ pub fn cases() -> Vec<Case> {
             ],
         ),
         plain(
-            "named otherwise",
+            "custom server name",
             json!({ "server_name": "istio-envoy" }),
             vec![get()],
         ),
         plain(
-            "passed through",
+            "server header passed through",
             json!({ "server_header_transformation": "PASS_THROUGH" }),
             vec![get(), get().plan("*=200+server:own")],
         ),
         managed_bytes(
-            "HTTP/1.0 where it is accepted",
+            "HTTP/1.0 accepted",
             json!({ "http_protocol_options": { "accept_http_10": true } }),
             "GET / HTTP/1.0\r\nhost: a\r\n\r\n".into(),
         ),
         plain(
-            "behind two proxies that are trusted",
+            "two trusted hops",
             json!({ "use_remote_address": true, "xff_num_trusted_hops": 2 }),
             ["192.0.2.7", "192.0.2.6, 192.0.2.7, 192.0.2.8"]
                 .map(|it| {
@@ -184,7 +184,7 @@ pub fn cases() -> Vec<Case> {
                 .to_vec(),
         ),
         plain(
-            "paths made plain",
+            "path normalization",
             json!({ "normalize_path": true, "merge_slashes": true }),
             [
                 "/a/../b",
@@ -199,7 +199,7 @@ pub fn cases() -> Vec<Case> {
             .to_vec(),
         ),
         plain(
-            "an upgrade that is not allowed",
+            "disallowed upgrade",
             json!({}),
             vec![
                 get()
@@ -220,15 +220,15 @@ fn malformed() -> Vec<Case> {
     let head = "POST /x HTTP/1.1\r\nhost: a\r\n";
     [
         (
-            "two lengths",
+            "conflicting Content-Length headers",
             format!("{head}content-length: 3\r\ncontent-length: 4\r\n\r\nabcd"),
         ),
         (
-            "length and chunks",
+            "Content-Length and chunked",
             format!("{head}content-length: 3\r\ntransfer-encoding: chunked\r\n\r\n0\r\n\r\n"),
         ),
         (
-            "a length that is none",
+            "non-numeric Content-Length",
             format!("{head}content-length: three\r\n\r\nabc"),
         ),
         (
@@ -240,11 +240,11 @@ fn malformed() -> Vec<Case> {
             format!("{head}transfer-encoding: gzip\r\n\r\nabc"),
         ),
         (
-            "a chunk that is none",
+            "invalid chunk size",
             format!("{head}transfer-encoding: chunked\r\n\r\nzz\r\nabc\r\n0\r\n\r\n"),
         ),
         (
-            "a folded header",
+            "folded header",
             "GET /x HTTP/1.1\r\nhost: a\r\nx-a: b\r\n c\r\n\r\n".to_owned(),
         ),
         (
@@ -261,15 +261,15 @@ fn malformed() -> Vec<Case> {
         ),
         ("no host", "GET /x HTTP/1.1\r\naccept: a\r\n\r\n".to_owned()),
         (
-            "two hosts",
+            "duplicate Host",
             "GET /x HTTP/1.1\r\nhost: a\r\nhost: b\r\n\r\n".to_owned(),
         ),
         ("HTTP/1.0", "GET /x HTTP/1.0\r\nhost: a\r\n\r\n".to_owned()),
         ("HTTP/3.0", "GET /x HTTP/3.0\r\nhost: a\r\n\r\n".to_owned()),
-        ("no version", "GET /x\r\n\r\n".to_owned()),
+        ("missing version", "GET /x\r\n\r\n".to_owned()),
         ("nonsense", "nonsense\r\n\r\n".to_owned()),
         (
-            "a target of another scheme",
+            "absolute-form target",
             "GET http://b.test/y HTTP/1.1\r\nhost: a\r\n\r\n".to_owned(),
         ),
         (
@@ -331,7 +331,7 @@ fn web_socket() -> Case {
 fn unreachable_upstream() -> Case {
     Case::new(
         GROUP,
-        "a dead server",
+        "unreachable upstream",
         0,
         |scope| {
             one_route(
@@ -455,7 +455,7 @@ fn tcp_cases() -> Vec<Case> {
         .expecting("hosts", &[("0", 0.25), ("1", 0.75)]),
         Case::new(
             GROUP,
-            "TCP to a dead server",
+            "TCP to an unreachable upstream",
             0,
             |scope| Resources {
                 listeners: vec![tcp(scope, json!({ "cluster": scope.cluster("a") }))],

@@ -63,92 +63,89 @@ fn path(matcher: Value) -> Value {
 pub fn cases() -> Vec<Case> {
     let range = |bits: u32| json!({ "address_prefix": "127.0.0.0", "prefix_len": bits });
     let permissions = [
-        ("anything", json!({ "any": true })),
-        ("a method", header(":method", json!({ "exact": "POST" }))),
-        ("a host", header(":authority", json!({ "suffix": "." }))),
-        ("a path", path(json!({ "exact": "/a" }))),
+        ("any", json!({ "any": true })),
+        ("method", header(":method", json!({ "exact": "POST" }))),
+        ("host", header(":authority", json!({ "suffix": "." }))),
+        ("exact path", path(json!({ "exact": "/a" }))),
         (
-            "a path in either case",
+            "case-insensitive path",
             path(json!({ "exact": "/a", "ignore_case": true })),
         ),
-        ("a path's beginning", path(json!({ "prefix": "/a" }))),
-        ("a path's end", path(json!({ "suffix": "orders" }))),
+        ("path prefix", path(json!({ "prefix": "/a" }))),
+        ("path suffix", path(json!({ "suffix": "orders" }))),
         (
-            "a path's expression",
+            "path regex",
             path(json!({ "safe_regex": { "regex": "/a.?" } })),
         ),
-        ("a template", template("/users/*/orders")),
-        ("a template with a rest", template("/users/*/orders/**")),
-        ("the port", json!({ "destination_port": "PORT" })),
-        ("another port", json!({ "destination_port": 9 })),
+        ("URI template", template("/users/*/orders")),
+        (
+            "URI template with a trailing wildcard",
+            template("/users/*/orders/**"),
+        ),
+        ("matching port", json!({ "destination_port": "PORT" })),
+        ("non-matching port", json!({ "destination_port": 9 })),
         (
             "ports",
             json!({ "destination_port_range": { "start": 1024, "end": 65536 } }),
         ),
-        ("an address", json!({ "destination_ip": range(8) })),
+        ("destination IP", json!({ "destination_ip": range(8) })),
         (
-            "no server name",
+            "empty SNI",
             json!({ "requested_server_name": { "exact": "" } }),
         ),
+        ("SNI", json!({ "requested_server_name": { "exact": "a" } })),
         (
-            "a server name",
-            json!({ "requested_server_name": { "exact": "a" } }),
-        ),
-        (
-            "not a path",
+            "negated path",
             json!({ "not_rule": path(json!({ "exact": "/a" })) }),
         ),
         (
-            "all of two",
+            "and_rules",
             json!({ "and_rules": { "rules": [path(json!({ "prefix": "/users" })), header("x-who", json!({ "exact": "JASON" }))] } }),
         ),
         (
-            "one of two",
+            "or_rules",
             json!({ "or_rules": { "rules": [path(json!({ "exact": "/ab" })), header(":method", json!({ "exact": "POST" }))] } }),
         ),
     ];
     let principals = [
-        ("anybody", json!({ "any": true })),
-        ("somebody over TLS", json!({ "authenticated": {} })),
+        ("any", json!({ "any": true })),
+        ("any authenticated client", json!({ "authenticated": {} })),
         (
-            "a name",
+            "principal name",
             json!({ "authenticated": { "principal_name": { "exact": "a" } } }),
         ),
-        ("a direct address", json!({ "direct_remote_ip": range(8) })),
+        ("direct remote IP", json!({ "direct_remote_ip": range(8) })),
         (
-            "no direct address",
+            "negated direct remote IP",
             json!({ "not_id": { "direct_remote_ip": range(8) } }),
         ),
         (
-            "a client's address",
+            "remote IP",
             json!({ "remote_ip": { "address_prefix": "10.0.0.0", "prefix_len": 8 } }),
         ),
+        ("header value", header("x-who", json!({ "exact": "jason" }))),
         (
-            "a header's value",
-            header("x-who", json!({ "exact": "jason" })),
-        ),
-        (
-            "a header that is there",
+            "header present",
             json!({ "header": { "name": "x-who", "present_match": true } }),
         ),
         (
-            "a header that is not there",
+            "header absent",
             json!({ "header": { "name": "x-who", "present_match": true, "invert_match": true } }),
         ),
         (
-            "all of two",
+            "and_ids",
             json!({ "and_ids": { "ids": [{ "direct_remote_ip": range(8) }, header("x-who", json!({ "prefix": "j" }))] } }),
         ),
         (
-            "one of two",
+            "or_ids",
             json!({ "or_ids": { "ids": [{ "authenticated": {} }, header("x-who", json!({ "contains": "AS" }))] } }),
         ),
     ];
     let any = json!([{ "any": true }]);
     let permission_cases =
-        permissions.map(|(name, it)| (format!("what: {name}"), json!([it]), any.clone()));
+        permissions.map(|(name, it)| (format!("permission: {name}"), json!([it]), any.clone()));
     let principal_cases =
-        principals.map(|(name, it)| (format!("who: {name}"), any.clone(), json!([it])));
+        principals.map(|(name, it)| (format!("principal: {name}"), any.clone(), json!([it])));
     let mut cases = Vec::new();
     for (name, permissions, principals) in permission_cases.into_iter().chain(principal_cases) {
         for action in ["ALLOW", "DENY"] {
@@ -167,21 +164,24 @@ pub fn cases() -> Vec<Case> {
     }
     for (name, rules) in [
         (
-            "nobody is allowed",
+            "ALLOW without policies",
             json!({ "rules": { "action": "ALLOW" } }),
         ),
-        ("nobody is denied", json!({ "rules": { "action": "DENY" } })),
+        (
+            "DENY without policies",
+            json!({ "rules": { "action": "DENY" } }),
+        ),
         ("no rules", json!({})),
         (
-            "noted",
+            "LOG action",
             json!({ "rules": { "action": "LOG", "policies": { "a": { "permissions": any, "principals": any } } } }),
         ),
         (
-            "tried",
+            "shadow rules",
             json!({ "shadow_rules": { "action": "DENY", "policies": { "a": { "permissions": any, "principals": any } } } }),
         ),
         (
-            "the first of two that match",
+            "two matching policies",
             json!({ "rules": { "action": "DENY", "policies": {
                 "b": { "permissions": any, "principals": any }, "a": { "permissions": any, "principals": any } } } }),
         ),

@@ -40,9 +40,9 @@ fn behaviours() -> Vec<(&'static str, Request)> {
         ("409", plan("*=409")),
         ("418", plan("*=418")),
         ("429", plan("*=429")),
-        ("a header", plan("*=200+x-again:yes")),
-        ("a reset", plan("*=reset")),
-        ("half a body", plan("*=half")),
+        ("retriable header", plan("*=200+x-again:yes")),
+        ("reset", plan("*=reset")),
+        ("truncated body", plan("*=half")),
         ("limited", plan("*=503+x-envoy-ratelimited:true")),
         ("gRPC unavailable", grpc("14")),
     ]
@@ -77,7 +77,7 @@ fn conditions() -> Vec<(&'static str, Value)> {
             json!({ "retry_on": "unavailable,cancelled" }),
         ),
         (
-            "Istio's own",
+            "Istio default",
             json!({ "retry_on": "connect-failure,refused-stream,unavailable,cancelled,retriable-status-codes",
                 "retriable_status_codes": [503] }),
         ),
@@ -133,7 +133,7 @@ pub fn cases() -> Vec<Case> {
     let on_5xx = |retries: u32| json!({ "retry_on": "5xx", "num_retries": retries });
     for retries in [0, 1, 3] {
         cases.push(case(
-            format!("{retries} times"),
+            format!("{retries} retries"),
             1,
             on_5xx(retries),
             json!({}),
@@ -141,7 +141,7 @@ pub fn cases() -> Vec<Case> {
         ));
     }
     cases.push(case(
-        "asked for by the client".to_owned(),
+        "requested by client headers".to_owned(),
         1,
         json!({ "retry_on": "" }),
         json!({}),
@@ -158,19 +158,19 @@ pub fn cases() -> Vec<Case> {
     ));
     cases.push(unreachable_upstream());
     cases.push(previous_hosts());
-    cases.push(backoff("pauses", json!({}), 25.0, 250.0));
+    cases.push(backoff("default backoff", json!({}), 25.0, 250.0));
     cases.push(backoff(
-        "pauses as configured",
+        "configured backoff",
         json!({ "retry_back_off": { "base_interval": "0.05s", "max_interval": "0.1s" } }),
         50.0,
         100.0,
     ));
     cases.push(budget(
-        "budget of retries",
+        "max_retries limit",
         json!({ "max_retries": 2, "track_remaining": true }),
     ));
     cases.push(budget(
-        "budget by share",
+        "retry budget",
         json!({ "retry_budget": { "budget_percent": { "value": 20.0 }, "min_retry_concurrency": 3 } }),
     ));
     cases
@@ -180,7 +180,7 @@ pub fn cases() -> Vec<Case> {
 fn unreachable_upstream() -> Case {
     Case::new(
         GROUP,
-        "connect-failure on a dead port",
+        "connect-failure on a closed port",
         0,
         |scope| {
             let policy = json!({ "retry_on": "connect-failure", "num_retries": 2 });
@@ -218,7 +218,7 @@ fn unreachable_upstream() -> Case {
 fn previous_hosts() -> Case {
     Case::new(
         GROUP,
-        "never on a host already tried",
+        "previous_hosts predicate",
         4,
         |scope| {
             let predicate = crate::config::typed(
@@ -252,13 +252,17 @@ fn previous_hosts() -> Case {
                 let response = fixture
                     .send(number, &Request::get("/").plan("*=503"))
                     .await?;
-                ensure!(response.status == 503, "answered {}", response.status);
+                ensure!(
+                    response.status == 503,
+                    "unexpected status {}",
+                    response.status
+                );
                 let mut hosts: Vec<usize> = fixture
                     .attempts(number)
                     .iter()
                     .map(|one| one.host)
                     .collect();
-                ensure!(hosts.len() == 4, "tried {hosts:?}");
+                ensure!(hosts.len() == 4, "expected 4 attempts, got hosts {hosts:?}");
                 hosts.sort_unstable();
                 hosts.dedup();
                 ensure!(hosts.len() == 4, "a host was tried twice");
@@ -290,7 +294,11 @@ fn backoff(name: &str, extra: Value, base_ms: f64, max_ms: f64) -> Case {
                     .send(number, &Request::get("/").plan("*=503"))
                     .await?;
                 let attempts = fixture.attempts(number);
-                ensure!(attempts.len() == 5, "tried {} times", attempts.len());
+                ensure!(
+                    attempts.len() == 5,
+                    "expected 5 attempts, got {}",
+                    attempts.len()
+                );
                 let mut limit = base_ms;
                 for (pair, mean) in attempts.windows(2).zip(&mut means) {
                     let delay = milliseconds(pair[1].at - pair[0].at);
@@ -302,7 +310,7 @@ fn backoff(name: &str, extra: Value, base_ms: f64, max_ms: f64) -> Case {
             // A busy machine may hold a few of the hundred up; a wrong rule would hold up most.
             ensure!(
                 late <= 15,
-                "{late} of 100 pauses were longer than they may be"
+                "{late} of 100 backoff delays exceeded their limit"
             );
             // Of 25 draws the mean strays by a third of its limit once in ten thousand.
             let mut times = BTreeMap::new();
@@ -310,7 +318,7 @@ fn backoff(name: &str, extra: Value, base_ms: f64, max_ms: f64) -> Case {
             for (index, mean) in means.iter().enumerate() {
                 let own = limit.min(max_ms);
                 times.insert(
-                    format!("mean pause {}", index + 1),
+                    format!("mean backoff {}", index + 1),
                     (*mean, own / 3.0 + 40.0),
                 );
                 limit *= 2.0;
@@ -341,7 +349,7 @@ fn budget(name: &str, thresholds: Value) -> Case {
             let responses = fixture.send_concurrently(0, 20, &request).await?;
             let tried: usize = (0..20).map(|number| fixture.attempts(number).len()).sum();
             let failed = responses.iter().filter(|one| one.status == 503).count();
-            #[expect(clippy::cast_precision_loss, reason = "a few dozen")]
+            #[expect(clippy::cast_precision_loss, reason = "counts are a few dozen")]
             let tried = tried as f64;
             Ok(Observation {
                 exact: json!({ "failed": failed }),

@@ -128,7 +128,7 @@ pub fn cases() -> Vec<Case> {
     cases.extend(redirects(&requests()));
     let plain = || json!({ "prefix": "/" });
     cases.push(local_reply(
-        "own answer",
+        "direct response",
         plain(),
         "direct_response",
         json!({ "status": 203, "body": { "inline_string": "as told" } }),
@@ -139,7 +139,7 @@ pub fn cases() -> Vec<Case> {
         ],
     ));
     cases.push(local_reply(
-        "own answer without a body",
+        "direct response without a body",
         plain(),
         "direct_response",
         json!({ "status": 503 }),

@@ -96,7 +96,7 @@ async fn spans(fixture: Fixture) -> Result<Observation> {
         );
         ensure!(
             both[0].request["headers"]["traceparent"][0] == parent,
-            "the server is not told of {parent}"
+            "the upstream did not receive traceparent {parent}"
         );
         span["attributes"] = ATTRIBUTES
             .iter()
@@ -123,7 +123,7 @@ fn logged(name: &str, log_filter: Value, expected: [bool; 3]) -> Case {
     };
     Case::new(
         GROUP,
-        format!("lines {name}"),
+        format!("access log filter {name}"),
         1,
         configuration,
         move |fixture| async move {
@@ -137,7 +137,10 @@ fn logged(name: &str, log_filter: Value, expected: [bool; 3]) -> Case {
             let last = fixture.log(3).await?;
             let log = tokio::fs::read_to_string(&fixture.scope.access_log).await?;
             let present = [0, 1, 2].map(|number| log.contains(&fixture.key(number)));
-            ensure!(present == expected, "logged: {present:?}");
+            ensure!(
+                present == expected,
+                "unexpected set of logged requests: {present:?}"
+            );
             Ok(last.into())
         },
     )
@@ -149,31 +152,35 @@ pub fn cases() -> Vec<Case> {
     vec![
         Case::new(
             GROUP,
-            "a server's spans by gRPC",
+            "server spans over gRPC",
             2,
             |scope| traced(scope, "INBOUND", true),
             spans,
         ),
         Case::new(
             GROUP,
-            "a client's spans by HTTP",
+            "client spans over HTTP",
             2,
             |scope| traced(scope, "OUTBOUND", false),
             spans,
         ),
-        logged("of other statuses", status("NE", 404), [true, false, true]),
         logged(
-            "between two statuses",
+            "by status inequality",
+            status("NE", 404),
+            [true, false, true],
+        ),
+        logged(
+            "by status range",
             json!({ "and_filter": { "filters": [status("GE", 404), status("LE", 499)] } }),
             [false, true, false],
         ),
         logged(
-            "of what is slow",
+            "by duration",
             compared("duration_filter", "GE", 60_000),
             [false; 3],
         ),
         logged(
-            "with a flag",
+            "by response flag",
             json!({ "response_flag_filter": { "flags": ["UC"] } }),
             [false, false, true],
         ),

@@ -55,29 +55,29 @@ pub fn cases() -> Vec<Case> {
     vec![
         timed("route", json!({ "timeout": "0.3s" }), slow()),
         timed(
-            "route, in time",
+            "route, not exceeded",
             json!({ "timeout": "5s" }),
             Request::get("/").plan("*=200+after:200"),
         ),
         timed("none", json!({ "timeout": "0s" }), slow()),
         timed(
-            "by the client",
+            "set by a client header",
             json!({ "timeout": "5s" }),
             slow().header("x-envoy-upstream-rq-timeout-ms", "250"),
         ),
         timed(
-            "expected by the client",
+            "expected timeout header from the client",
             json!({ "timeout": "1s" }),
             Request::get("/").header("x-envoy-expected-rq-timeout-ms", "77"),
         ),
-        timed("of each try", retried(2, "0.2s"), hanging()),
+        timed("per-try", retried(2, "0.2s"), hanging()),
         timed(
-            "of a first try",
+            "per-try, first attempt only",
             retried(2, "0.3s"),
             Request::get("/").plan("*=hang,200"),
         ),
-        timed("of tries and route", retried(20, "0.4s"), hanging()),
-        timed("of each try, of one", retried(0, "0.2s"), hanging()),
+        timed("per-try and route", retried(20, "0.4s"), hanging()),
+        timed("per-try without retries", retried(0, "0.2s"), hanging()),
         timed(
             "idle",
             json!({ "timeout": "0s", "idle_timeout": "0.3s" }),

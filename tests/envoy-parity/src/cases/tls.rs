@@ -38,7 +38,7 @@ fn origination(name: &str, ca: fn() -> String, settings: Value, extra: Value) ->
 fn managed(name: &str, ca: fn() -> String, settings: Value, extra: Value, manager: Value) -> Case {
     Case::exchanges(
         GROUP,
-        format!("begun: {name}"),
+        format!("origination: {name}"),
         1,
         move |scope| Resources {
             listeners: vec![http(
@@ -130,7 +130,7 @@ fn passthrough(name: &'static str, default: bool) -> Case {
 fn termination() -> Case {
     Case::new(
         GROUP,
-        "ended, by what the client offers",
+        "termination: protocol selected by ALPN",
         1,
         |scope| {
             let identity = tls::identity();
@@ -190,7 +190,7 @@ fn termination() -> Case {
 fn client_certificates(name: &str, required: bool, validation: Value, manager: Value) -> Case {
     Case::new(
         GROUP,
-        format!("ended, {name}"),
+        format!("termination: {name}"),
         1,
         move |scope| {
             let identity = tls::identity();
@@ -261,7 +261,7 @@ fn auto_sni() -> Case {
         "common_tls_context": { "validation_context": { "match_typed_subject_alt_names": null } } });
     Case::exchanges(
         GROUP,
-        "begun: of the name that the request has",
+        "origination: SNI and SAN from the request",
         1,
         move |scope| Resources {
             listeners: vec![http(
@@ -299,70 +299,55 @@ pub fn cases() -> Vec<Case> {
         origination("HTTP/1.1", trusted, json!({}), json!({})),
         origination("HTTP/2", trusted, alpn(json!(["h2"])), http2()),
         managed(
-            "HTTP/2, the scheme is the upstream's",
+            "HTTP/2, scheme matches the upstream",
             trusted,
             alpn(json!(["h2"])),
             http2(),
             json!({ "scheme_header_transformation": { "match_upstream": true } }),
         ),
         managed(
-            "HTTP/2, the scheme is overwritten",
+            "HTTP/2, scheme overwritten",
             trusted,
             alpn(json!(["h2"])),
             http2(),
             json!({ "scheme_header_transformation": { "scheme_to_overwrite": "https" } }),
         ),
-        origination("without a name", trusted, json!({ "sni": null }), json!({})),
+        origination("without SNI", trusted, json!({ "sni": null }), json!({})),
         origination(
-            "with the request's own name",
+            "with another SNI",
             trusted,
             json!({ "sni": "b.oracle.test" }),
             json!({}),
         ),
-        origination(
-            "by an authority that is not trusted",
-            untrusted,
-            json!({}),
-            json!({}),
-        ),
-        origination(
-            "of another name than is asked for",
-            trusted,
-            other_name,
-            json!({}),
-        ),
-        passthrough("passed through by name", false),
-        passthrough("passed through, the rest elsewhere", true),
+        origination("untrusted CA", untrusted, json!({}), json!({})),
+        origination("SAN mismatch", trusted, other_name, json!({})),
+        passthrough("passthrough by SNI", false),
+        passthrough("passthrough with a default chain", true),
         termination(),
         auto_sni(),
+        client_certificates("optional client certificate", false, json!({}), json!({})),
+        client_certificates("required client certificate", true, json!({}), json!({})),
         client_certificates(
-            "clients that may have a certificate",
-            false,
-            json!({}),
-            json!({}),
-        ),
-        client_certificates("clients that must have one", true, json!({}), json!({})),
-        client_certificates(
-            "clients of a name",
+            "client SAN matches",
             true,
             san_matcher("b.oracle.test"),
             json!({ "forward_client_cert_details": "SANITIZE_SET",
                 "set_current_client_cert_details": { "subject": true, "cert": true, "uri": true, "dns": true } }),
         ),
         client_certificates(
-            "clients of another name",
+            "client SAN mismatch",
             true,
             san_matcher("c.oracle.test"),
             json!({}),
         ),
         client_certificates(
-            "clients of another digest",
+            "client certificate hash mismatch",
             true,
             json!({ "verify_certificate_hash": ["00".repeat(32)] }),
             json!({}),
         ),
         client_certificates(
-            "what it says is added",
+            "x-forwarded-client-cert appended",
             false,
             json!({}),
             json!({ "forward_client_cert_details": "APPEND_FORWARD",

@@ -140,7 +140,7 @@ fn endpoint_change(
             Ok(Observation {
                 exact: json!({
                     "before": by_host(&change.before),
-                    "strange": change.transient(),
+                    "transient": change.transient(),
                     "after": by_host(&change.after),
                 }),
                 ..Observation::default()
@@ -193,7 +193,7 @@ fn route_change(
             Ok(Observation {
                 exact: json!({
                     "before": by_host(&change.before),
-                    "strange": change.transient(),
+                    "transient": change.transient(),
                     "after": by_host(&change.after),
                     "log": fixture.log(FIRST_AFTER).await?,
                 }),
@@ -217,7 +217,7 @@ fn weights() -> Case {
     };
     Case::new(
         GROUP,
-        "weights of a split",
+        "traffic split weights",
         2,
         move |scope| Resources {
             listeners: vec![rds_listener(scope)],
@@ -239,7 +239,7 @@ fn weights() -> Case {
             };
             let change = Change::apply(&fixture, &changed, SAMPLE_SIZE, is_generation(2)).await?;
             Ok(Observation {
-                exact: json!({ "strange": change.transient() }),
+                exact: json!({ "transient": change.transient() }),
                 samples: BTreeMap::from([
                     ("before".to_owned(), by_host(&change.before)),
                     ("after".to_owned(), by_host(&change.after)),
@@ -256,7 +256,7 @@ fn weights() -> Case {
 fn in_flight() -> Case {
     Case::new(
         GROUP,
-        "a request under way",
+        "in-flight request",
         2,
         |scope| start(scope, &[(0, 1)]),
         |fixture| async move {
@@ -286,38 +286,38 @@ fn in_flight() -> Case {
 
 pub fn cases() -> Vec<Case> {
     vec![
-        endpoint_change("an endpoint goes", &[(0, 1), (1, 1)], &[(1, 1)], |reply| {
+        endpoint_change("endpoint removed", &[(0, 1), (1, 1)], &[(1, 1)], |reply| {
             reply.get("x-host") == Some("1")
         }),
-        endpoint_change("all endpoints go", &[(0, 1), (1, 1)], &[], |reply| {
+        endpoint_change("all endpoints removed", &[(0, 1), (1, 1)], &[], |reply| {
             reply.status == 503
         }),
         endpoint_change(
-            "endpoints come where there were none",
+            "endpoint added to an empty cluster",
             &[],
             &[(0, 1)],
             |reply| reply.status == 200,
         ),
         endpoint_change(
-            "others in their place",
+            "endpoints replaced",
             &[(0, 1), (1, 1)],
             &[(2, 1)],
             |reply| reply.get("x-host") == Some("2"),
         ),
-        route_change("a route to another cluster", 2, &["a", "b"], |scope| {
+        route_change("route moved to another cluster", 2, &["a", "b"], |scope| {
             json!([route_to(scope, "b", json!({}))])
         }),
         route_change(
-            "a route becomes an answer",
+            "route changed to a direct response",
             1,
             &["a"],
             |_| json!([{ "match": { "prefix": "/" }, "direct_response": { "status": 418, "body": { "inline_string": "tea" } } }]),
         ),
-        route_change("a route to an unknown cluster", 1, &["a"], |scope| {
+        route_change("route moved to an unknown cluster", 1, &["a"], |scope| {
             json!([route_to(scope, "nowhere", json!({}))])
         }),
         route_change(
-            "a route becomes a redirect",
+            "route changed to a redirect",
             1,
             &["a"],
             |_| json!([{ "match": { "prefix": "/" }, "redirect": { "path_redirect": "/there" } }]),

@@ -65,7 +65,7 @@ fn to_hyper_request(request: &Request, http2: bool) -> Result<http::Request<Full
         let mut named = request.headers.iter().filter(|(key, _)| key == name);
         named.next().map(|(_, value)| value.as_str())
     };
-    let host = named("host").context("a host")?;
+    let host = named("host").context("the request has no host header")?;
     let target = match http2 {
         true => format!("http://{host}{}", request.target),
         false => request.target.clone(),
@@ -114,7 +114,7 @@ async fn exchange(
     };
     tokio::time::timeout(RESPONSE_TIMEOUT, received)
         .await
-        .context("no answer in time")?;
+        .context("timed out waiting for the response")?;
     response.duration = begin.elapsed();
     Ok(response)
 }

@@ -16,12 +16,12 @@ const V2_PREFIX: &[u8; 16] = b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0c";
 pub async fn read_v1(stream: &mut TcpStream) -> Result<Value> {
     let mut line = String::new();
     while !line.ends_with("\r\n") {
-        ensure!(line.len() < MAX_LINE_BYTES, "a line without an end");
+        ensure!(line.len() < MAX_LINE_BYTES, "the PROXY header is too long");
         line.push(stream.read_u8().await?.into());
     }
     let fields: Vec<&str> = line.trim_end().split(' ').collect();
     let ["PROXY", "TCP4", from, to, from_port, to_port] = fields[..] else {
-        bail!("not of a client over IPv4: {line}");
+        bail!("expected a PROXY header for TCP over IPv4, got {line}");
     };
     let (from, to) = (format!("{from}:{from_port}"), format!("{to}:{to_port}"));
     Ok(json!({ "version": 1, "from": from, "to": to }))
@@ -31,7 +31,10 @@ pub async fn read_v1(stream: &mut TcpStream) -> Result<Value> {
 pub async fn read_v2(stream: &mut TcpStream) -> Result<Value> {
     let mut begin = [0; V2_PREFIX.len()];
     stream.read_exact(&mut begin).await?;
-    ensure!(begin == *V2_PREFIX, "not of a client over IPv4: {begin:?}");
+    ensure!(
+        begin == *V2_PREFIX,
+        "expected a PROXY header for TCP over IPv4, got {begin:?}"
+    );
     let from = Ipv4Addr::from(stream.read_u32().await?);
     let to = Ipv4Addr::from(stream.read_u32().await?);
     let from = SocketAddrV4::new(from, stream.read_u16().await?);

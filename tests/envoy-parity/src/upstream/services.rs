@@ -86,7 +86,14 @@ pub fn collect(upstreams: &Upstreams, message: &[u8], host: usize) -> Result<Box
                 "lasted": 0 < span.start_time_unix_nano && span.start_time_unix_nano < span.end_time_unix_nano,
                 "status": span.status.unwrap_or_default().code, "attributes": attributes,
             });
-            upstreams.plan(attributes.get("key").context("a key")?, "", host, observed);
+            upstreams.plan(
+                attributes
+                    .get("key")
+                    .context("the span has no `key` attribute")?,
+                "",
+                host,
+                observed,
+            );
         }
     }
     grpc(&(), 0)

@@ -14,8 +14,8 @@ pub fn protobuf(bytes: &[u8]) {
     let Ok(again) = protobuf::encode(&object) else {
         return;
     };
-    let object_again = protobuf::decode(&again).expect("what was written is read");
-    let twice = protobuf::encode(&object_again).expect("and can be written");
+    let object_again = protobuf::decode(&again).expect("encoded output must decode");
+    let twice = protobuf::encode(&object_again).expect("decoded output must encode again");
     assert_eq!(twice, again);
 }
 
@@ -28,7 +28,7 @@ fn kind_of(object: &Value) -> Option<Kind> {
 fn created(kind: &Kind, mut object: Value) -> Option<Value> {
     schema::check(kind, &mut object, FieldValidation::Warn).ok()?;
     defaults::apply(kind, &mut object);
-    let now = "2026-01-02T03:04:05Z".parse().expect("a time");
+    let now = "2026-01-02T03:04:05Z".parse().expect("valid timestamp");
     strategy::prepare_create(kind, &mut object, "u", now);
     validate::create(kind, &object).is_empty().then_some(object)
 }
@@ -40,7 +40,7 @@ pub fn objects(bytes: &[u8]) {
     };
     let stored = kind_of(&object).and_then(|kind| created(&kind, object));
     if let Some(message) = stored.and_then(|it| protobuf::encode(&it).ok()) {
-        protobuf::decode(&message).expect("what was written is read");
+        protobuf::decode(&message).expect("encoded output must decode");
     }
 }
 

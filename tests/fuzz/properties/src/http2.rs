@@ -41,7 +41,7 @@ struct Frame<'a> {
 }
 
 fn word(bytes: &[u8]) -> u32 {
-    u32::from_be_bytes(bytes.try_into().expect("four octets"))
+    u32::from_be_bytes(bytes.try_into().expect("four bytes"))
 }
 
 /// The whole frames at the beginning, and what is left.
@@ -70,7 +70,7 @@ fn with_paused_clock<T>(work: impl FnOnce() -> T) -> T {
             .enable_time()
             .start_paused(true)
             .build()
-            .expect("a runtime");
+            .expect("failed to build a runtime");
     }
     RUNTIME.with(|runtime| runtime.block_on(async { work() }))
 }
@@ -92,9 +92,12 @@ fn decode_with_splits<'a>(
 
 /// What we answer are frames that every peer takes; an error is told as the last of them, and nothing else is one.
 fn check_output<'a>(seen: &'a Decoded, preface: &[u8]) -> Vec<Frame<'a>> {
-    let answers = seen.output.strip_prefix(preface).expect("our preface");
+    let answers = seen
+        .output
+        .strip_prefix(preface)
+        .expect("output must start with the preface");
     let (ours, rest) = frames(answers);
-    assert!(rest.is_empty(), "half a frame");
+    assert!(rest.is_empty(), "output ends with a partial frame");
     assert!((ours[0].kind, ours[0].flags) == (SETTINGS, 0));
     assert!(
         ours.iter()
@@ -110,7 +113,7 @@ fn check_output<'a>(seen: &'a Decoded, preface: &[u8]) -> Vec<Frame<'a>> {
             assert_eq!(reasons, [reason.0]);
             assert_eq!(ours.last().map(|frame| frame.kind), Some(GOAWAY));
         }
-        Some(other) => panic!("{other} without a connection"),
+        Some(other) => panic!("unexpected non-protocol error: {other}"),
         None => assert!(reasons.is_empty()),
     }
     ours
@@ -150,7 +153,7 @@ fn check_acknowledgements(theirs: &[Frame<'_>], ours: &[Frame<'_>], broken: bool
         .sum();
     assert!(
         returned <= used,
-        "{returned} of {used} octets are given back"
+        "returned {returned} bytes of window, but only {used} were used"
     );
 }
 
@@ -226,7 +229,10 @@ fn table(decoder: &mut Decoder) -> Vec<(Field, usize)> {
         let block = match u8::try_from(index) {
             Ok(index @ ..127) => vec![0x80 | index],
             // No more than 128 fields of 32 octets fit, so two octets are enough.
-            _ => vec![0xff, u8::try_from(index - 127).expect("a small table")],
+            _ => vec![
+                0xff,
+                u8::try_from(index - 127).expect("the table has at most 128 entries"),
+            ],
         };
         let seen = decoder.decode(&block, |field, bytes| all.push((field, bytes)));
         if seen.is_err() {
@@ -281,7 +287,7 @@ pub fn hpack(bytes: &[u8]) {
         assert!(fields.len() <= block.len());
         assert!(sizes.iter().all(|size| *size >= FIELD_OVERHEAD_BYTES));
         let held: usize = table(&mut decoder).iter().map(|(_, size)| size).sum();
-        assert!(held <= TABLE_BYTES, "{held} octets in the table");
+        assert!(held <= TABLE_BYTES, "the table holds {held} bytes");
         // Twice, so that what comes again is taken from the table.
         for _ in 0..2 {
             let (block, written) = encode(&mut encoder, &fields);
@@ -295,7 +301,10 @@ pub fn hpack(bytes: &[u8]) {
                     .eq(written.iter().map(is_sensitive))
             );
             let held: usize = table(&mut again).iter().map(|(_, size)| size).sum();
-            assert!(held <= allowed, "{held} octets of {allowed}");
+            assert!(
+                held <= allowed,
+                "the table holds {held} bytes, above the limit of {allowed}"
+            );
         }
         if read.is_err() {
             return;

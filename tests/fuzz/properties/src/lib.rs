@@ -46,6 +46,6 @@ pub const PROPERTIES: &[(&str, Property)] = &[
 /// When it does not hold, or there is none of that name.
 pub fn check(name: &str, bytes: &[u8]) {
     let found = PROPERTIES.iter().find(|(known, _)| *known == name);
-    let (_, property) = found.unwrap_or_else(|| panic!("no property {name}"));
+    let (_, property) = found.unwrap_or_else(|| panic!("unknown property {name}"));
     property(bytes);
 }

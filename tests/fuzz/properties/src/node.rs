@@ -53,10 +53,10 @@ fn finish(session: impl Future<Output = ()>) {
         .enable_time()
         .start_paused(true)
         .build()
-        .expect("a runtime");
+        .expect("failed to build a runtime");
     runtime
         .block_on(async { tokio::time::timeout(HANG_TIMEOUT, session).await })
-        .expect("the session ends");
+        .expect("the session must not hang");
 }
 
 /// Any bytes of a client end in a closed connection.

@@ -21,16 +21,21 @@ fn corpus(name: &str) -> Vec<Vec<u8>> {
         .join(name);
     let mut files: Vec<_> = std::fs::read_dir(&folder)
         .unwrap_or_else(|error| panic!("{}: {error}", folder.display()))
-        .map(|entry| entry.expect("an entry").path())
+        .map(|entry| {
+            entry
+                .expect("failed to read a corpus directory entry")
+                .path()
+        })
         .collect();
     files.sort();
     assert!(!files.is_empty(), "{} is empty", folder.display());
-    let read = |file: &std::path::PathBuf| std::fs::read(file).expect("a file of the corpus");
+    let read =
+        |file: &std::path::PathBuf| std::fs::read(file).expect("failed to read a corpus file");
     files.iter().map(read).collect()
 }
 
 fn mutate(corpus: &[Vec<u8>], rng: &mut ChaCha8Rng) -> Vec<u8> {
-    let mut bytes = corpus.choose(rng).expect("a corpus").clone();
+    let mut bytes = corpus.choose(rng).expect("the corpus is not empty").clone();
     for _ in 0..rng.random_range(1..=MAX_CHANGES) {
         let at = rng.random_range(0..=bytes.len());
         match rng.random_range(0..8) {
@@ -51,7 +56,7 @@ fn mutate(corpus: &[Vec<u8>], rng: &mut ChaCha8Rng) -> Vec<u8> {
                 bytes.splice(at..at, copy);
             }
             6 => {
-                let other = corpus.choose(rng).expect("a corpus");
+                let other = corpus.choose(rng).expect("the corpus is not empty");
                 let from = rng.random_range(0..=other.len());
                 bytes.truncate(at);
                 bytes.extend_from_slice(&other[from..]);
@@ -74,7 +79,10 @@ fn properties_hold_for_corpus_and_seeded_mutations() {
         let begin = std::time::Instant::now();
         let breaks = |bytes: &&Vec<u8>| catch_unwind(|| property(bytes)).is_err();
         if let Some(bytes) = inputs.iter().find(breaks) {
-            broken.push(format!("{name} does not hold for {}", hex::encode(bytes)));
+            broken.push(format!(
+                "property {name} is violated by {}",
+                hex::encode(bytes)
+            ));
         }
         println!("{name}: {} inputs in {:.0?}", inputs.len(), begin.elapsed());
     }

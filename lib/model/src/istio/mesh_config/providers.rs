@@ -92,7 +92,7 @@ message! {
 fn number<'de, D: Deserializer<'de>>(from: D) -> Result<u32, D::Error> {
     let raw = Value::deserialize(from)?.to_string();
     let parsed = raw.trim_matches('"').parse();
-    parsed.map_err(|_| D::Error::custom(format!("{raw} is no number")))
+    parsed.map_err(|_| D::Error::custom(format!("{raw} is not a number")))
 }
 
 impl Provider {
@@ -130,13 +130,13 @@ pub(super) fn check(config: &MeshConfig) -> Result<(), String> {
             .authorizer()
             .and_then(|it| it.include_request_body_in_check.as_ref());
         let problem = if provider.name.is_empty() || !names.insert(provider.name.as_str()) {
-            "needs a name of its own"
+            "must have a unique, non-empty name"
         } else if provider.service().is_some_and(is_invalid_address) {
-            "needs a service, and a port from 1 to 65535"
+            "must have a service and a port from 1 to 65535"
         } else if status != 0 && !(200..=511).contains(&status) {
             "statusOnError must be from 200 to 511"
         } else if body.is_some_and(|it| it.max_request_bytes == 0) {
-            "includeRequestBodyInCheck needs maxRequestBytes"
+            "includeRequestBodyInCheck requires maxRequestBytes"
         } else {
             continue;
         };
@@ -147,7 +147,7 @@ pub(super) fn check(config: &MeshConfig) -> Result<(), String> {
     let mut named = defaults.tracing.iter().chain(&defaults.access_logging);
     match named.find(|name| !names.contains(name.as_str())) {
         Some(name) => Err(format!(
-            "defaultProviders: {name:?} is none of extensionProviders"
+            "defaultProviders: {name:?} is not defined in extensionProviders"
         )),
         None => Ok(()),
     }

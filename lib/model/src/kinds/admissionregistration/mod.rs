@@ -81,7 +81,7 @@ fn param_ref(spec: &Value) -> String {
 }
 
 fn webhook_columns() -> Vec<Column<'static>> {
-    let description = "How many webhooks the configuration has.";
+    let description = "The number of webhooks in the configuration.";
     vec![
         Column::NAME,
         Column::integer("Webhooks", description),
@@ -117,8 +117,8 @@ fn policy_cells(object: &Value, expressions: &str, now: jiff::Timestamp) -> Vec<
 fn binding_columns() -> Vec<Column<'static>> {
     vec![
         Column::NAME,
-        Column::text("PolicyName", "The policy that holds here."),
-        Column::text("ParamRef", "The object or objects with its parameters."),
+        Column::text("PolicyName", "The name of the bound policy."),
+        Column::text("ParamRef", "The name or selector of the parameter objects."),
         Column::AGE,
     ]
 }

@@ -28,7 +28,7 @@ struct MutatingAdmissionPolicy;
 pub(super) fn columns() -> Vec<Column<'static>> {
     policy_columns(Column::integer(
         "Mutations",
-        "How many changes the policy makes.",
+        "The number of mutations in the policy.",
     ))
 }
 

@@ -30,7 +30,7 @@ struct ValidatingAdmissionPolicy;
 fn columns() -> Vec<Column<'static>> {
     policy_columns(Column::integer(
         "Validations",
-        "How many expressions must hold.",
+        "The number of validations in the policy.",
     ))
 }
 

@@ -169,7 +169,7 @@ impl Rules for CustomResourceDefinition {
         let plural = text(&spec["names"], "plural");
         if let Some(kind) = Kinds::built_in().find(text(spec, "group"), "", plural) {
             warnings.push(format!(
-                "{} is built in, and goes on being served as it is: this definition changes nothing of it",
+                "{} is built in and continues to be served unchanged: this CustomResourceDefinition has no effect",
                 kind.group_resource()
             ));
         }

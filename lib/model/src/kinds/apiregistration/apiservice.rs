@@ -123,8 +123,11 @@ impl Rules for ApiService {
     fn columns(&self) -> Vec<Column<'_>> {
         vec![
             Column::NAME,
-            Column::text("Service", "Who answers for the group."),
-            Column::text("Available", "Whether it answers, and why not."),
+            Column::text("Service", "The Service that serves the API, or Local."),
+            Column::text(
+                "Available",
+                "Whether the API is available, with the reason if it is not.",
+            ),
             Column::AGE,
         ]
     }
@@ -175,7 +178,8 @@ fn check_service(spec: &Value, errors: &mut Errors) {
     let built_in = Kinds::built_in();
     let is_built_in = built_in.groups().contains(&(group, text(spec, "version")));
     if is_built_in && group != OVERRIDABLE_GROUP {
-        let detail = "the group is served by the cluster itself, and by nobody in its place";
+        let detail =
+            "this group version is built in and cannot be served by an extension API server";
         errors.push(FieldError::forbidden("spec.service", detail));
     }
     for field in ["namespace", "name"] {

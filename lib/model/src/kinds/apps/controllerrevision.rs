@@ -40,10 +40,10 @@ impl Rules for ControllerRevision {
     fn columns(&self) -> Vec<Column<'_>> {
         vec![
             Column::NAME,
-            Column::text("Controller", "Whose past this is."),
+            Column::text("Controller", "The controller that owns this revision."),
             Column::integer(
                 "Revision",
-                "Its number, of which the greatest is the newest.",
+                "The revision number. The highest is the newest.",
             ),
             Column::AGE,
         ]

@@ -93,13 +93,19 @@ impl Rules for DaemonSet {
     fn columns(&self) -> Vec<Column<'_>> {
         vec![
             Column::NAME,
-            Column::integer("Desired", "Nodes that should run its pod."),
-            Column::integer("Current", "Nodes that do."),
-            Column::integer("Ready", "Nodes whose pod is ready."),
-            Column::integer("Up-to-date", "Nodes whose pod is of the newest template."),
+            Column::integer(
+                "Desired",
+                "The number of nodes that should run the daemon pod.",
+            ),
+            Column::integer("Current", "The number of nodes that run the daemon pod."),
+            Column::integer("Ready", "The number of nodes whose daemon pod is ready."),
+            Column::integer(
+                "Up-to-date",
+                "The number of nodes whose daemon pod has the current template.",
+            ),
             Column::integer(
                 "Available",
-                "Nodes whose pod has been ready for long enough.",
+                "The number of nodes whose daemon pod has been ready for minReadySeconds.",
             ),
             Column::text("Node Selector", "Labels that a node must have."),
             Column::AGE,

@@ -112,9 +112,15 @@ impl Rules for Deployment {
     fn columns(&self) -> Vec<Column<'_>> {
         vec![
             Column::NAME,
-            Column::text("Ready", "Pods that are ready, of all that should be."),
-            Column::text("Up-to-date", "Pods of the newest template."),
-            Column::text("Available", "Pods that have been ready for long enough."),
+            Column::text("Ready", "Ready pods out of the desired number."),
+            Column::text(
+                "Up-to-date",
+                "The number of pods that have the current template.",
+            ),
+            Column::text(
+                "Available",
+                "The number of pods that have been ready for minReadySeconds.",
+            ),
             Column::AGE,
             Column::CONTAINERS,
             Column::IMAGES,

@@ -102,9 +102,9 @@ impl Rules for ReplicaSet {
 pub(in crate::kinds) fn columns() -> Vec<Column<'static>> {
     vec![
         Column::NAME,
-        Column::integer("Desired", "Pods that should be."),
-        Column::integer("Current", "Pods that are."),
-        Column::integer("Ready", "Pods that are ready."),
+        Column::integer("Desired", "The desired number of pods."),
+        Column::integer("Current", "The current number of pods."),
+        Column::integer("Ready", "The number of ready pods."),
         Column::AGE,
         Column::CONTAINERS,
         Column::IMAGES,

@@ -123,7 +123,7 @@ impl Rules for StatefulSet {
     fn columns(&self) -> Vec<Column<'_>> {
         vec![
             Column::NAME,
-            Column::text("Ready", "Pods that are ready, of all that should be."),
+            Column::text("Ready", "Ready pods out of the desired number."),
             Column::AGE,
             Column::CONTAINERS,
             Column::IMAGES,

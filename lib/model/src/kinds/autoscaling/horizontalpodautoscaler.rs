@@ -351,11 +351,14 @@ fn check_rules(rules: &Value, path: &str, errors: &mut Errors) {
 pub(super) fn columns() -> Vec<Column<'static>> {
     vec![
         Column::NAME,
-        Column::text("Reference", "Whose number of pods it is about."),
-        Column::text("Targets", "Of each metric what is, and what is wanted."),
-        Column::text("MinPods", "The fewest pods."),
-        Column::text("MaxPods", "The most pods."),
-        Column::integer("Replicas", "Pods that were wanted at the last look."),
+        Column::text("Reference", "The workload that is scaled."),
+        Column::text("Targets", "The current and target value of each metric."),
+        Column::text("MinPods", "The minimum number of pods."),
+        Column::text("MaxPods", "The maximum number of pods."),
+        Column::integer(
+            "Replicas",
+            "The number of replicas that the autoscaler last observed.",
+        ),
         Column::AGE,
     ]
 }

@@ -99,11 +99,11 @@ impl Rules for CronJob {
     fn columns(&self) -> Vec<Column<'_>> {
         vec![
             Column::NAME,
-            Column::text("Schedule", "When, in the fields of cron."),
-            Column::text("Timezone", "Whose clock that is about."),
-            Column::text("Suspend", "Whether it waits."),
-            Column::integer("Active", "Jobs that run."),
-            Column::text("Last Schedule", "How long ago the last Job was due."),
+            Column::text("Schedule", "The schedule in cron format."),
+            Column::text("Timezone", "The time zone of the schedule."),
+            Column::text("Suspend", "Whether new Jobs are suspended."),
+            Column::integer("Active", "The number of running Jobs."),
+            Column::text("Last Schedule", "The time since a Job was last scheduled."),
             Column::AGE,
             Column::CONTAINERS,
             Column::IMAGES,

@@ -188,9 +188,9 @@ impl Rules for Job {
     fn columns(&self) -> Vec<Column<'_>> {
         vec![
             Column::NAME,
-            Column::text("Status", "How far it is."),
-            Column::text("Completions", "Pods that ended well, of all that have to."),
-            Column::text("Duration", "How long it took, or has taken."),
+            Column::text("Status", "The status of the Job."),
+            Column::text("Completions", "Succeeded pods out of the required number."),
+            Column::text("Duration", "How long the Job ran, or has been running."),
             Column::AGE,
             Column::CONTAINERS,
             Column::IMAGES,

@@ -118,10 +118,13 @@ impl Rules for CertificateSigningRequest {
         vec![
             Column::NAME,
             Column::AGE,
-            Column::text("SignerName", "Who is to sign it."),
-            Column::text("Requestor", "Who has asked for it."),
-            Column::text("RequestedDuration", "How long the certificate is to last."),
-            Column::text("Condition", "What became of it."),
+            Column::text("SignerName", "The requested signer."),
+            Column::text("Requestor", "The user that created the request."),
+            Column::text(
+                "RequestedDuration",
+                "The requested lifetime of the certificate.",
+            ),
+            Column::text("Condition", "The approval and issuance status."),
         ]
     }
 

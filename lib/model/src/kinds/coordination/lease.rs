@@ -47,7 +47,7 @@ impl Rules for Lease {
     fn columns(&self) -> Vec<Column<'_>> {
         vec![
             Column::NAME,
-            Column::text("Holder", "Who holds the lease."),
+            Column::text("Holder", "The identity of the lease holder."),
             Column::AGE,
         ]
     }

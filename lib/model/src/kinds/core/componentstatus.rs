@@ -31,9 +31,9 @@ impl Rules for ComponentStatus {
     fn columns(&self) -> Vec<Column<'_>> {
         vec![
             Column::NAME,
-            Column::text("Status", "Whether it works."),
-            Column::text("Message", "What it says of itself."),
-            Column::text("Error", "What is wrong with it."),
+            Column::text("Status", "Whether the component is healthy."),
+            Column::text("Message", "The message from the health check."),
+            Column::text("Error", "The error from the health check."),
         ]
     }
 

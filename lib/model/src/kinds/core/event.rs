@@ -126,15 +126,18 @@ fn check_new_style_fields(object: &Value, errors: &mut Errors) {
 
 pub(in crate::kinds) fn columns() -> Vec<Column<'static>> {
     vec![
-        Column::text("Last Seen", "Time since it last happened."),
+        Column::text("Last Seen", "Time since the event last occurred."),
         Column::text("Type", "Normal or Warning."),
-        Column::text("Reason", "Why it happened, in one word."),
-        Column::text("Object", "What it happened to."),
-        Column::wide("Subobject", "Part of the object that it happened to."),
-        Column::wide("Source", "Who reported it."),
-        Column::text("Message", "What happened."),
-        Column::wide("First Seen", "Time since it first happened."),
-        Column::wide("Count", "How often it happened."),
+        Column::text("Reason", "A short, machine-readable reason."),
+        Column::text("Object", "The object that the event is about."),
+        Column::wide(
+            "Subobject",
+            "The part of the object that the event is about.",
+        ),
+        Column::wide("Source", "The component that reported the event."),
+        Column::text("Message", "A human-readable description."),
+        Column::wide("First Seen", "Time since the event first occurred."),
+        Column::wide("Count", "The number of occurrences."),
         Column {
             priority: 1,
             ..Column::NAME

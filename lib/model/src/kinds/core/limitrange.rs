@@ -178,7 +178,10 @@ fn check_resource(item: &Value, resource: &str, path: &str, errors: &mut Errors)
         reject("maxLimitRequestRatio", ratio, detail);
     }
     if let (Some(min), Some(max)) = (min, max) {
-        #[allow(clippy::cast_precision_loss, reason = "a message shows six digits")]
+        #[allow(
+            clippy::cast_precision_loss,
+            reason = "the message shows only six decimals"
+        )]
         let widest = max.nanos() as f64 / min.nanos() as f64;
         // Both sides times the minimum, so that nothing is rounded.
         let is_wider = ratio.milli().saturating_mul(min.nanos()) > max.nanos().saturating_mul(1000);

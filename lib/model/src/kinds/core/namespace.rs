@@ -86,7 +86,7 @@ impl Rules for Namespace {
     fn columns(&self) -> Vec<Column<'_>> {
         vec![
             Column::NAME,
-            Column::text("Status", "Whether the namespace is active or going."),
+            Column::text("Status", "Whether the namespace is active or terminating."),
             Column::AGE,
         ]
     }

@@ -132,8 +132,8 @@ impl Rules for Node {
     fn columns(&self) -> Vec<Column<'_>> {
         vec![
             Column::NAME,
-            Column::text("Status", "Whether the node is ready and takes new pods."),
-            Column::text("Roles", "Roles that labels give the node."),
+            Column::text("Status", "Whether the node is ready and schedulable."),
+            Column::text("Roles", "The roles in the node's labels."),
             Column::AGE,
             Column::text("Version", "Version of the node agent."),
             Column::wide("Internal-IP", "Address inside the cluster."),

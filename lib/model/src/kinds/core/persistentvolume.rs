@@ -181,15 +181,24 @@ impl Rules for PersistentVolume {
         vec![
             Column::NAME,
             Column::text("Capacity", "Size of the volume."),
-            Column::text("Access Modes", "How it can be mounted."),
-            Column::text("Reclaim Policy", "What becomes of it without its claim."),
-            Column::text("Status", "Whether a claim has it."),
-            Column::text("Claim", "That claim."),
-            Column::text("StorageClass", "Which claims can have it."),
-            Column::text("VolumeAttributesClass", "Settings of the volume."),
-            Column::text("Reason", "Why it failed."),
+            Column::text(
+                "Access Modes",
+                "The ways in which the volume can be mounted.",
+            ),
+            Column::text(
+                "Reclaim Policy",
+                "What happens to the volume when its claim is deleted.",
+            ),
+            Column::text("Status", "The phase of the volume."),
+            Column::text("Claim", "The claim that the volume is bound to."),
+            Column::text("StorageClass", "The StorageClass of the volume."),
+            Column::text(
+                "VolumeAttributesClass",
+                "The VolumeAttributesClass of the volume.",
+            ),
+            Column::text("Reason", "The reason that the volume failed."),
             Column::AGE,
-            Column::wide("VolumeMode", "Whether it has a file system."),
+            Column::wide("VolumeMode", "Filesystem or Block."),
         ]
     }
 

@@ -103,14 +103,17 @@ impl Rules for PersistentVolumeClaim {
     fn columns(&self) -> Vec<Column<'_>> {
         vec![
             Column::NAME,
-            Column::text("Status", "Whether the claim has a volume."),
-            Column::text("Volume", "The volume that it is bound to."),
-            Column::text("Capacity", "Size of that volume."),
-            Column::text("Access Modes", "How that volume can be mounted."),
-            Column::text("StorageClass", "Who makes volumes for it."),
-            Column::text("VolumeAttributesClass", "Settings of the volume."),
+            Column::text("Status", "The phase of the claim."),
+            Column::text("Volume", "The volume that the claim is bound to."),
+            Column::text("Capacity", "The size of the bound volume."),
+            Column::text("Access Modes", "The access modes of the bound volume."),
+            Column::text("StorageClass", "The StorageClass of the claim."),
+            Column::text(
+                "VolumeAttributesClass",
+                "The VolumeAttributesClass of the claim.",
+            ),
             Column::AGE,
-            Column::wide("VolumeMode", "Whether it has a file system."),
+            Column::wide("VolumeMode", "Filesystem or Block."),
         ]
     }
 

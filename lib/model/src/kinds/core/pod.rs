@@ -108,22 +108,22 @@ impl Rules for Pod {
     fn columns(&self) -> Vec<Column<'_>> {
         vec![
             Column::NAME,
-            Column::text("Ready", "Containers that are ready, of all that should be."),
-            Column::text("Status", "State of the pod, summed up over its containers."),
+            Column::text("Ready", "Ready containers out of all containers."),
+            Column::text("Status", "The aggregate status of the pod's containers."),
             Column::text(
                 "Restarts",
-                "How often containers were restarted, and how long ago the last one was.",
+                "The number of container restarts and the time since the last one.",
             ),
             Column::AGE,
             Column::wide("IP", "Address of the pod."),
             Column::wide("Node", "Node on which the pod runs."),
             Column::wide(
                 "Nominated Node",
-                "Node on which the pod waits for room made by preemption.",
+                "The node on which the pod waits for preemption to free resources.",
             ),
             Column::wide(
                 "Readiness Gates",
-                "Additional conditions that are met, of all that are required.",
+                "Satisfied readiness gates out of all readiness gates.",
             ),
         ]
     }

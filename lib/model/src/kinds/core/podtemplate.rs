@@ -37,7 +37,7 @@ impl Rules for PodTemplate {
         vec![
             Column::NAME,
             Column::text("Containers", "Names of its containers."),
-            Column::text("Images", "What they run."),
+            Column::text("Images", "The images of its containers."),
             Column::text("Pod Labels", "Labels that its pods have."),
         ]
     }

@@ -81,8 +81,11 @@ impl Rules for ResourceQuota {
     fn columns(&self) -> Vec<Column<'_>> {
         vec![
             Column::NAME,
-            Column::text("Request", "What is used of what may be asked for."),
-            Column::text("Limit", "What is used of what limits may allow."),
+            Column::text(
+                "Request",
+                "Used and hard amounts of requests and object counts.",
+            ),
+            Column::text("Limit", "Used and hard amounts of limits."),
             Column::AGE,
         ]
     }

@@ -53,7 +53,7 @@ impl Rules for Secret {
     fn columns(&self) -> Vec<Column<'_>> {
         vec![
             Column::NAME,
-            Column::text("Type", "What the secret is used for."),
+            Column::text("Type", "The type of the Secret."),
             Column::text("Data", "Number of entries."),
             Column::AGE,
         ]

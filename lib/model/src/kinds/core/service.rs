@@ -148,9 +148,12 @@ impl Rules for Service {
             Column::text("Type", "How the service is exposed."),
             Column::text("Cluster-IP", "Address inside the cluster."),
             Column::text("External-IP", "Addresses outside the cluster."),
-            Column::text("Port(s)", "Ports, with node ports behind a colon."),
+            Column::text(
+                "Port(s)",
+                "The ports, each followed by its node port if it has one.",
+            ),
             Column::AGE,
-            Column::wide("Selector", "Labels of the pods that serve."),
+            Column::wide("Selector", "The labels that select the backend pods."),
         ]
     }
 

@@ -53,11 +53,14 @@ impl Rules for PodGroup {
     fn columns(&self) -> Vec<Column<'_>> {
         vec![
             Column::NAME,
-            Column::text("Phase", "How far its pods are."),
-            Column::integer("MinMember", "How many need nodes at once."),
-            Column::integer("Running", "Pods that run."),
-            Column::integer("Succeeded", "Pods that have ended well."),
-            Column::integer("Failed", "Pods that have failed."),
+            Column::text("Phase", "The phase of the group."),
+            Column::integer(
+                "MinMember",
+                "The minimum number of pods that must be scheduled together.",
+            ),
+            Column::integer("Running", "The number of running pods."),
+            Column::integer("Succeeded", "The number of succeeded pods."),
+            Column::integer("Failed", "The number of failed pods."),
             Column::AGE,
         ]
     }

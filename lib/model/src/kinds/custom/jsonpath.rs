@@ -73,7 +73,8 @@ impl Path {
         let mut steps = Vec::new();
         let mut rest = path;
         while !rest.is_empty() {
-            let parse_error = || format!("{path:?} is no path: cannot read {rest:?}");
+            let parse_error =
+                || format!("{path:?} is not a valid JSONPath: failed to parse {rest:?}");
             if let Some(after) = rest.strip_prefix("..") {
                 steps.push(Step::Descendants);
                 // What follows is a field without a dot of its own.
@@ -366,7 +367,7 @@ mod tests {
         assert_eq!(find("[0][*]", &list(MAX_VISITS)), None);
         // Every `..` visits the whole list again.
         let visits = Visits::default();
-        let path = Path::parse(&"..".repeat(MAX_BYTES / 2)).expect("a path");
+        let path = Path::parse(&"..".repeat(MAX_BYTES / 2)).expect("a valid path");
         assert_eq!(path.all(&list(100_000), &visits), None);
         assert!(visits.0.get() <= 2 * MAX_VISITS);
     }

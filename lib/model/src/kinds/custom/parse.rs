@@ -64,7 +64,10 @@ fn kinds(definition: &str, object: &Value) -> Result<Vec<Kind>, (&'static str, S
     let plural = plain(names, "plural", "spec.names.plural")?;
     let kind = text(names, "kind").to_owned();
     if !kind.starts_with(|character: char| character.is_ascii_alphabetic()) {
-        return Err(("spec.names.kind", format!("{kind:?} is no name")));
+        return Err((
+            "spec.names.kind",
+            format!("{kind:?} must start with a letter"),
+        ));
     }
     let namespaced = match text(spec, "scope") {
         "Namespaced" => true,

@@ -134,7 +134,10 @@ impl Rules for EndpointSlice {
     fn columns(&self) -> Vec<Column<'_>> {
         vec![
             Column::NAME,
-            Column::text("AddressType", "Family of the addresses."),
+            Column::text(
+                "AddressType",
+                "The type of the addresses: IPv4, IPv6 or FQDN.",
+            ),
             Column::text("Ports", "Ports of every endpoint."),
             Column::text("Endpoints", "Addresses of the endpoints."),
             Column::AGE,

@@ -97,14 +97,23 @@ impl Rules for FlowSchema {
     fn columns(&self) -> Vec<Column<'_>> {
         vec![
             Column::NAME,
-            Column::text("PriorityLevel", "The level that its requests belong to."),
+            Column::text(
+                "PriorityLevel",
+                "The priority level that matching requests are assigned to.",
+            ),
             Column::text(
                 "MatchingPrecedence",
-                "Of the schemas that match a request, the lowest counts.",
+                "Among the schemas that match a request, the lowest value wins.",
             ),
-            Column::text("DistinguisherMethod", "What tells its flows apart."),
+            Column::text(
+                "DistinguisherMethod",
+                "How requests are divided into flows.",
+            ),
             Column::AGE,
-            Column::text("MissingPL", "Whether its priority level does not exist."),
+            Column::text(
+                "MissingPL",
+                "Whether the referenced priority level is missing.",
+            ),
         ]
     }
 

@@ -104,16 +104,16 @@ impl Rules for PriorityLevelConfiguration {
     fn columns(&self) -> Vec<Column<'_>> {
         vec![
             Column::NAME,
-            Column::text("Type", "Whether its requests are limited."),
+            Column::text("Type", "Whether the level is Limited or Exempt."),
             Column::text(
                 "NominalConcurrencyShares",
-                "Its part of the seats, in proportion to other levels'.",
+                "The level's share of the seats, relative to other levels.",
             ),
-            Column::text("Queues", "How many queues it has."),
-            Column::text("HandSize", "How many of them each flow has."),
+            Column::text("Queues", "The number of queues."),
+            Column::text("HandSize", "The number of queues assigned to each flow."),
             Column::text(
                 "QueueLengthLimit",
-                "How many requests wait in a queue at most.",
+                "The maximum number of requests waiting in one queue.",
             ),
             Column::AGE,
         ]

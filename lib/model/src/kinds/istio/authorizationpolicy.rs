@@ -34,7 +34,7 @@ static RULES: IstioRules = IstioRules {
     },
     columns: &[
         Column::NAME,
-        Column::text("Action", "What becomes of those whom it is for."),
+        Column::text("Action", "The action taken on matching requests."),
         Column::CREATED,
     ],
     cells: |object| {

@@ -29,7 +29,7 @@ static RULES: IstioRules = IstioRules {
     },
     columns: &[
         Column::NAME,
-        Column::text("Host", "Service that the policies are for."),
+        Column::text("Host", "The service that the traffic policy applies to."),
         Column::CREATED,
     ],
     cells: |object| {

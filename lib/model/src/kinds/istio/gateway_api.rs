@@ -173,16 +173,25 @@ impl Rules for Of {
     fn columns(&self) -> Vec<Column<'_>> {
         let own = match self {
             Of::GatewayClass => vec![
-                Column::text("Controller", "Who serves its Gateways."),
-                Column::text("Accepted", "Whether that one does."),
+                Column::text(
+                    "Controller",
+                    "The controller that manages Gateways of this class.",
+                ),
+                Column::text("Accepted", "Whether the controller has accepted the class."),
             ],
             Of::Gateway => vec![
-                Column::text("Class", "Its class."),
-                Column::text("Address", "Where it is reached."),
-                Column::text("Programmed", "Whether it serves."),
+                Column::text("Class", "The GatewayClass of the Gateway."),
+                Column::text("Address", "The first address of the Gateway."),
+                Column::text(
+                    "Programmed",
+                    "Whether the Gateway is configured in the data plane.",
+                ),
             ],
             Of::ReferenceGrant => Vec::new(),
-            _ => vec![Column::text("Hostnames", "Hosts that it is for.")],
+            _ => vec![Column::text(
+                "Hostnames",
+                "The hostnames that the route matches.",
+            )],
         };
         [vec![Column::NAME], own, vec![Column::CREATED]].concat()
     }

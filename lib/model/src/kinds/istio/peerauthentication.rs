@@ -34,7 +34,7 @@ static RULES: IstioRules = IstioRules {
     },
     columns: &[
         Column::NAME,
-        Column::text("Mode", "What connections must be."),
+        Column::text("Mode", "The mTLS mode."),
         Column::CREATED,
     ],
     cells: |object| {

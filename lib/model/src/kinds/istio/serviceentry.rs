@@ -29,9 +29,12 @@ static RULES: IstioRules = IstioRules {
     },
     columns: &[
         Column::NAME,
-        Column::text("Hosts", "Names of the service."),
-        Column::text("Location", "Whether its endpoints are of the mesh."),
-        Column::text("Resolution", "Where its endpoints come from."),
+        Column::text("Hosts", "The hosts of the service."),
+        Column::text(
+            "Location",
+            "Whether the service is inside or outside the mesh.",
+        ),
+        Column::text("Resolution", "How the endpoints are resolved."),
         Column::CREATED,
     ],
     cells: |object| {

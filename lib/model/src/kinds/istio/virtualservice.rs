@@ -30,7 +30,7 @@ static RULES: IstioRules = IstioRules {
     columns: &[
         Column::NAME,
         Column::text("Gateways", "Gateways and sidecars that use these routes."),
-        Column::text("Hosts", "Names that requests are for."),
+        Column::text("Hosts", "The destination hosts that the routes apply to."),
         Column::CREATED,
     ],
     cells: |object| {

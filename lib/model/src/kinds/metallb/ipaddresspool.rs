@@ -71,7 +71,7 @@ impl Rules for IpAddressPool {
         });
         unused
             .map(|(index, _)| {
-                format!("spec.addresses[{index}]: Services get IPv4 addresses only: these are not given out")
+                format!("spec.addresses[{index}]: only IPv4 addresses are assigned to Services; this range is not used")
             })
             .collect()
     }
@@ -81,13 +81,13 @@ impl Rules for IpAddressPool {
             Column::NAME,
             flag(
                 "Auto Assign",
-                "Whether Services get addresses of it without asking for it.",
+                "Whether addresses are assigned to Services that do not request this pool.",
             ),
             flag(
                 "Avoid Buggy IPs",
-                "Whether addresses that end in 0 and 255 are left out.",
+                "Whether addresses that end in .0 or .255 are skipped.",
             ),
-            Column::text("Addresses", "What it gives out."),
+            Column::text("Addresses", "The address ranges of the pool."),
         ]
     }
 

@@ -37,10 +37,19 @@ impl Rules for L2Advertisement {
     fn columns(&self) -> Vec<Column<'_>> {
         vec![
             Column::NAME,
-            Column::text("IPAddressPools", "Pools by name."),
-            Column::text("IPAddressPool Selectors", "Pools by their labels."),
-            Column::text("Interfaces", "Where the addresses are announced."),
-            Column::wide("Node Selectors", "Which nodes may announce them."),
+            Column::text("IPAddressPools", "The names of the announced pools."),
+            Column::text(
+                "IPAddressPool Selectors",
+                "Label selectors for the announced pools.",
+            ),
+            Column::text(
+                "Interfaces",
+                "The interfaces on which addresses are announced.",
+            ),
+            Column::wide(
+                "Node Selectors",
+                "Label selectors for the nodes that may announce.",
+            ),
         ]
     }
 

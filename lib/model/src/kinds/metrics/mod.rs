@@ -16,9 +16,9 @@ const RESOURCES: [&str; 2] = ["cpu", "memory"];
 fn columns() -> Vec<Column<'static>> {
     vec![
         Column::NAME,
-        Column::text("cpu", "Cores in use."),
-        Column::text("memory", "Bytes in use, without files that can be dropped."),
-        Column::text("Window", "How long it was measured."),
+        Column::text("cpu", "CPU usage in cores."),
+        Column::text("memory", "Memory working set in bytes."),
+        Column::text("Window", "The measurement interval."),
     ]
 }
 

@@ -276,10 +276,10 @@ fn check_backend(backend: &Value, path: &str, errors: &mut Errors) {
 pub(super) fn columns() -> Vec<Column<'static>> {
     vec![
         Column::NAME,
-        Column::text("Class", "Whose task it is."),
-        Column::text("Hosts", "Names that it is for."),
-        Column::text("Address", "Where it is served."),
-        Column::text("Ports", "Ports that it is served on."),
+        Column::text("Class", "The IngressClass of the Ingress."),
+        Column::text("Hosts", "The hosts that the rules match."),
+        Column::text("Address", "The addresses at which the Ingress is served."),
+        Column::text("Ports", "The ports on which the Ingress is served."),
         Column::AGE,
     ]
 }

@@ -103,7 +103,9 @@ impl Rules for IngressClass {
         let spec = &object["spec"];
         let is_ours = text(spec, "controller") == CONTROLLER;
         match is_ours && !spec["parameters"].is_null() {
-            true => vec![format!("spec.parameters: {CONTROLLER} has none")],
+            true => vec![format!(
+                "spec.parameters: {CONTROLLER} does not support parameters"
+            )],
             false => Vec::new(),
         }
     }
@@ -111,8 +113,11 @@ impl Rules for IngressClass {
     fn columns(&self) -> Vec<Column<'_>> {
         vec![
             Column::NAME,
-            Column::text("Controller", "Who serves it."),
-            Column::text("Parameters", "What its controller goes by."),
+            Column::text("Controller", "The controller that serves the class."),
+            Column::text(
+                "Parameters",
+                "The object that holds the controller's parameters.",
+            ),
             Column::AGE,
         ]
     }

@@ -87,7 +87,7 @@ impl Rules for IpAddress {
     fn columns(&self) -> Vec<Column<'_>> {
         vec![
             Column::NAME,
-            Column::text("ParentRef", "Who has the address."),
+            Column::text("ParentRef", "The object that the address is allocated to."),
             Column::AGE,
         ]
     }

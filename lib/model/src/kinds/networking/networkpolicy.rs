@@ -87,7 +87,10 @@ impl Rules for NetworkPolicy {
     fn columns(&self) -> Vec<Column<'_>> {
         vec![
             Column::NAME,
-            Column::text("Pod-Selector", "Labels of the pods that it is for."),
+            Column::text(
+                "Pod-Selector",
+                "The selector for the pods that the policy applies to.",
+            ),
             Column::AGE,
         ]
     }

@@ -70,7 +70,7 @@ impl Rules for ServiceCidr {
     fn columns(&self) -> Vec<Column<'_>> {
         vec![
             Column::NAME,
-            Column::text("CIDRs", "A range for each family of addresses."),
+            Column::text("CIDRs", "One CIDR per IP family."),
             Column::AGE,
         ]
     }

@@ -52,7 +52,7 @@ impl Rules for RuntimeClass {
     fn columns(&self) -> Vec<Column<'_>> {
         vec![
             Column::NAME,
-            Column::text("Handler", "What nodes know it by."),
+            Column::text("Handler", "The name of the runtime handler on the nodes."),
             Column::AGE,
         ]
     }

@@ -83,9 +83,18 @@ impl Rules for PodDisruptionBudget {
     fn columns(&self) -> Vec<Column<'_>> {
         vec![
             Column::NAME,
-            Column::text("Min Available", "Pods that have to stay."),
-            Column::text("Max Unavailable", "Pods that may be missing."),
-            Column::integer("Allowed Disruptions", "Pods that may go now."),
+            Column::text(
+                "Min Available",
+                "The minimum number of pods that must be available.",
+            ),
+            Column::text(
+                "Max Unavailable",
+                "The maximum number of pods that may be unavailable.",
+            ),
+            Column::integer(
+                "Allowed Disruptions",
+                "The number of pods that may currently be evicted.",
+            ),
             Column::AGE,
         ]
     }

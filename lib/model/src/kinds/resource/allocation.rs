@@ -147,10 +147,9 @@ fn check_device_status(report: &FieldCursor<'_>, errors: &mut Errors) {
             read,
             (Ok(IpAddr::V4(_)), Ok(..=32)) | (Ok(IpAddr::V6(_)), Ok(..=128))
         ) {
-            errors
-                .push(given.invalid(
-                    "must be an address with the length of its prefix, as in 10.9.8.7/24",
-                ));
+            errors.push(
+                given.invalid("must be an IP address with a prefix length, such as 10.9.8.7/24"),
+            );
         }
     }
 }

@@ -66,13 +66,13 @@ pub(super) fn check(device: &FieldCursor<'_>, per_device_selection: bool, errors
         }
     }
     check_binding_conditions(device, errors);
-    let detail = "devices do not count as a node's processors or memory here";
+    let detail = "mapping devices to a node's allocatable CPU or memory is not supported";
     device.forbid("nodeAllocatableResourceMappings", detail, errors);
 }
 
 fn check_attribute(attribute: &FieldCursor<'_>, errors: &mut Errors) {
     for list in ["bools", "ints", "strings", "versions"] {
-        attribute.forbid(list, "an attribute has one value here, not a list", errors);
+        attribute.forbid(list, "list-valued attributes are not supported", errors);
     }
     attribute.exactly_one(&["bool", "int", "string", "version"], errors);
     attribute
@@ -107,7 +107,7 @@ fn check_request_policy(policy: &FieldCursor<'_>, capacity: i128, errors: &mut E
     let Some(default_amount) = default.amount() else {
         errors.push(FieldError::required(
             default.path,
-            "with validValues or validRange",
+            "required when validValues or validRange is set",
         ));
         return;
     };
@@ -140,7 +140,7 @@ fn check_request_policy(policy: &FieldCursor<'_>, capacity: i128, errors: &mut E
                     .amount()
                     .is_some_and(|it| it.saturating_sub(min_amount) % step != 0)
                 {
-                    errors.push(given.invalid("must be min and a whole number of steps"));
+                    errors.push(given.invalid("must be min plus a multiple of step"));
                 }
             }
         }
@@ -186,7 +186,9 @@ pub(super) fn check_binding_conditions(parent: &FieldCursor<'_>, errors: &mut Er
     let [mut all, failures] =
         lists.map(|list| parent.at(list).list(MAX_BINDING_CONDITIONS, errors));
     if all.is_empty() != failures.is_empty() {
-        errors.push(parent.invalid("bindingConditions and bindingFailureConditions go together"));
+        errors.push(
+            parent.invalid("bindingConditions and bindingFailureConditions must be set together"),
+        );
     }
     all.extend(failures);
     check_unique(&all, &[], errors);

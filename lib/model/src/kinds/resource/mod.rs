@@ -46,8 +46,9 @@ fn attribute_name(text: &str) -> Vec<String> {
             .chars()
             .all(|it| it.is_ascii_alphanumeric() || it == '_')
     {
-        problems
-            .push("must be a C identifier: letters, digits and '_', and no digit first".to_owned());
+        problems.push(
+            "must be a C identifier: letters, digits and '_', not starting with a digit".to_owned(),
+        );
     }
     problems.extend(length_error(identifier, MAX_IDENTIFIER_BYTES));
     problems

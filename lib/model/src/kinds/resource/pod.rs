@@ -25,7 +25,7 @@ pub fn check(value: &Value, path: &str, errors: &mut Errors) {
     if let Some(resources) = spec.if_set("resources") {
         resources.forbid(
             "claims",
-            "claims are used by containers, not by the pod as a whole",
+            "claims can only be used by containers, not in pod-level resources",
             errors,
         );
     }

@@ -53,7 +53,10 @@ impl Rules for ResourceClaim {
     fn columns(&self) -> Vec<Column<'_>> {
         vec![
             Column::NAME,
-            Column::text("State", "Whether it has devices, and pods that use them."),
+            Column::text(
+                "State",
+                "Whether the claim is pending, allocated, reserved or deleted.",
+            ),
             Column::AGE,
         ]
     }

@@ -91,7 +91,7 @@ impl Rules for ResourceSlice {
         if spec.if_set("devices").is_some() {
             spec.forbid(
                 "sharedCounters",
-                "a slice has devices or counters: put these into another slice of the pool",
+                "a slice cannot have both devices and sharedCounters; move the counters to another slice of the pool",
                 errors,
             );
         }
@@ -126,9 +126,9 @@ impl Rules for ResourceSlice {
     fn columns(&self) -> Vec<Column<'_>> {
         vec![
             Column::NAME,
-            Column::text("Node", "Where the devices are."),
-            Column::text("Driver", "Who offers them."),
-            Column::text("Pool", "What they are part of."),
+            Column::text("Node", "The node that has the devices."),
+            Column::text("Driver", "The driver that publishes the devices."),
+            Column::text("Pool", "The pool that the devices belong to."),
             Column::AGE,
         ]
     }

@@ -25,7 +25,7 @@ const UNSUPPORTED_FIELDS: [&str; 5] = [
 fn check_group_spec(spec: &Value, path: &str, errors: &mut Errors) {
     for field in UNSUPPORTED_FIELDS {
         if !spec[field].is_null() {
-            let detail = "groups have nothing but a policy here";
+            let detail = "not supported: a pod group can only specify schedulingPolicy";
             errors.push(FieldError::forbidden(format!("{path}.{field}"), detail));
         }
     }

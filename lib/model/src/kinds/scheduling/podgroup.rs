@@ -59,9 +59,9 @@ impl Rules for PodGroup {
     fn columns(&self) -> Vec<Column<'_>> {
         vec![
             Column::NAME,
-            Column::text("Policy", "Whether its pods need each other."),
-            Column::text("Workload", "What it was made for."),
-            Column::text("Status", "Whether its pods have nodes."),
+            Column::text("Policy", "The scheduling policy: Basic or Gang."),
+            Column::text("Workload", "The Workload that the group was created from."),
+            Column::text("Status", "Whether the group is scheduled."),
             Column::AGE,
         ]
     }

@@ -91,11 +91,14 @@ impl Rules for PriorityClass {
                 cell_type: "boolean",
                 ..Column::text(
                     "Global-Default",
-                    "Whether pods without a class have this one.",
+                    "Whether this is the class of pods that specify none.",
                 )
             },
             Column::AGE,
-            Column::text("PreemptionPolicy", "Whether its pods make others go."),
+            Column::text(
+                "PreemptionPolicy",
+                "Whether pods of this class can preempt lower-priority pods.",
+            ),
         ]
     }
 

@@ -111,22 +111,25 @@ impl Rules for CsiDriver {
             Column::NAME,
             Column::text(
                 "AttachRequired",
-                "Whether volumes are attached to a node first.",
+                "Whether volumes must be attached to a node before mounting.",
             ),
-            Column::text("PodInfoOnMount", "Whether it is told of the pod."),
+            Column::text(
+                "PodInfoOnMount",
+                "Whether the driver receives pod information on mount.",
+            ),
             Column::text(
                 "StorageCapacity",
-                "Whether pods go where there is room for new volumes.",
+                "Whether scheduling considers the driver's storage capacity.",
             ),
             Column::text(
                 "TokenRequests",
-                "Whom the pods' tokens are for that it gets.",
+                "The audiences of the service account tokens that the driver receives.",
             ),
             Column::text(
                 "RequiresRepublish",
-                "Whether it renews what is in the volumes.",
+                "Whether mounted volumes are republished periodically.",
             ),
-            Column::text("Modes", "Whether volumes belong to claims or to pods."),
+            Column::text("Modes", "The supported volume lifecycle modes."),
             Column::AGE,
         ]
     }

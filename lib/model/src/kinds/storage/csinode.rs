@@ -88,7 +88,7 @@ impl Rules for CsiNode {
     fn columns(&self) -> Vec<Column<'_>> {
         vec![
             Column::NAME,
-            Column::integer("Drivers", "How many drivers the node has."),
+            Column::integer("Drivers", "The number of CSI drivers on the node."),
             Column::AGE,
         ]
     }

@@ -52,8 +52,11 @@ impl Rules for CsiStorageCapacity {
     fn columns(&self) -> Vec<Column<'_>> {
         vec![
             Column::NAME,
-            Column::text("StorageClassName", "What volumes it is for."),
-            Column::text("Capacity", "How much there is."),
+            Column::text(
+                "StorageClassName",
+                "The StorageClass that the capacity applies to.",
+            ),
+            Column::text("Capacity", "The available capacity."),
         ]
     }
 

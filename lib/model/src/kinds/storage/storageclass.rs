@@ -126,13 +126,16 @@ impl Rules for StorageClass {
     fn columns(&self) -> Vec<Column<'_>> {
         vec![
             Column::NAME,
-            Column::text("Provisioner", "Who makes the volumes."),
+            Column::text("Provisioner", "The provisioner that creates the volumes."),
             Column::text(
                 "ReclaimPolicy",
-                "What becomes of them without their claims.",
+                "What happens to a volume when its claim is deleted.",
             ),
-            Column::text("VolumeBindingMode", "When they are made."),
-            Column::text("AllowVolumeExpansion", "Whether claims may grow."),
+            Column::text(
+                "VolumeBindingMode",
+                "When volumes are provisioned and bound.",
+            ),
+            Column::text("AllowVolumeExpansion", "Whether claims can be expanded."),
             Column::AGE,
         ]
     }

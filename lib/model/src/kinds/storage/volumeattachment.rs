@@ -69,10 +69,10 @@ impl Rules for VolumeAttachment {
     fn columns(&self) -> Vec<Column<'_>> {
         vec![
             Column::NAME,
-            Column::text("Attacher", "The driver that is to do it."),
-            Column::text("PV", "The volume."),
-            Column::text("Node", "Where it is wanted."),
-            Column::text("Attached", "Whether it is there."),
+            Column::text("Attacher", "The CSI driver that attaches the volume."),
+            Column::text("PV", "The PersistentVolume to attach."),
+            Column::text("Node", "The node to attach the volume to."),
+            Column::text("Attached", "Whether the volume is attached."),
             Column::AGE,
         ]
     }

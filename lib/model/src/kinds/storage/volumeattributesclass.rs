@@ -76,7 +76,7 @@ impl Rules for VolumeAttributesClass {
     fn columns(&self) -> Vec<Column<'_>> {
         vec![
             Column::NAME,
-            Column::text("DriverName", "Whose volumes it is for."),
+            Column::text("DriverName", "The CSI driver that the class applies to."),
             Column::AGE,
         ]
     }

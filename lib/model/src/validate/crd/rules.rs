@@ -155,7 +155,7 @@ impl Costs {
         }
         let Some(shape) = shape(own).map(Arc::new) else {
             let path = format!("{}.x-kubernetes-validations", position.path);
-            let detail = "rules cannot look at values of this schema";
+            let detail = "validation rules are not supported on a schema without a type that CEL can represent";
             return errors.push(FieldError::forbidden(path, detail));
         };
         let cardinality = position

@@ -39,10 +39,13 @@ pub(super) fn check_target(spec: &impl Targeted, report: &mut Report) {
         let path = at("spec", "targetRefs", index);
         if target.group != gateway_api::GROUP || target.kind != "Gateway" || target.name.is_empty()
         {
-            let detail = "must name a Gateway of gateway.networking.k8s.io: other workloads are chosen by a selector";
+            let detail = "must refer to a Gateway in gateway.networking.k8s.io; use a selector for other workloads";
             report.forbidden(path, detail);
         } else if !target.namespace.is_empty() {
-            report.forbidden(path + ".namespace", "the Gateway is one of this namespace");
+            report.forbidden(
+                path + ".namespace",
+                "must not be set: the Gateway must be in the same namespace",
+            );
         }
     }
 }
@@ -52,13 +55,13 @@ fn check_custom(spec: &AuthorizationPolicySpec, report: &mut Report) {
     if spec.provider.as_ref().is_none_or(|it| it.name.is_empty()) {
         report.required(
             "spec.provider.name",
-            "CUSTOM asks one of extensionProviders in the mesh's options",
+            "the CUSTOM action requires the name of one of the mesh config's extensionProviders",
         );
     }
     if spec.rules.is_empty() {
         report.required(
             "spec.rules",
-            "without a rule the provider is never asked; the rule {} is for every request",
+            "without rules the provider is never called; add an empty rule {} to match every request",
         );
     }
     for (index, rule) in spec.rules.iter().enumerate() {
@@ -69,7 +72,8 @@ fn check_custom(spec: &AuthorizationPolicySpec, report: &mut Report) {
                 .iter()
                 .any(|it| it.key.starts_with("request.auth."))
         {
-            let detail = "CUSTOM comes before tokens are read: it cannot go by requestPrincipals or request.auth";
+            let detail = "CUSTOM policies are evaluated before JWT authentication, so they cannot use requestPrincipals or \
+                 request.auth";
             report.forbidden(at("spec", "rules", index), detail);
         }
     }
@@ -100,7 +104,7 @@ pub fn check(spec: &AuthorizationPolicySpec, report: &mut Report) {
                 Some(source) if *source != AuthorizationSource::default() => {
                     check_source(source, &path, report);
                 }
-                _ => report.required(path, "must say who: `from.source` must not be empty"),
+                _ => report.required(path, "`from.source` must not be empty"),
             }
         }
         for (index, to) in rule.to.iter().enumerate() {
@@ -109,7 +113,7 @@ pub fn check(spec: &AuthorizationPolicySpec, report: &mut Report) {
                 Some(operation) if *operation != AuthorizationOperation::default() => {
                     check_operation(operation, &path, report);
                 }
-                _ => report.required(path, "must say what: `to.operation` must not be empty"),
+                _ => report.required(path, "`to.operation` must not be empty"),
             }
         }
         for (index, condition) in rule.when.iter().enumerate() {
@@ -149,19 +153,19 @@ fn addresses(value: &str) -> Result<(), String> {
     let max = match read {
         Ok(IpAddr::V4(_)) => 32,
         Ok(IpAddr::V6(_)) => 128,
-        Err(_) => return Err("must be an IP address or a range such as 10.0.0.0/8".to_owned()),
+        Err(_) => return Err("must be an IP address or a CIDR such as 10.0.0.0/8".to_owned()),
     };
     match bits.map(str::parse::<u8>) {
         None => Ok(()),
         Some(Ok(bits)) if bits <= max => Ok(()),
-        Some(_) => Err(format!("the length of the prefix must be from 0 to {max}")),
+        Some(_) => Err(format!("the prefix length must be from 0 to {max}")),
     }
 }
 
 fn port(value: &str) -> Result<(), String> {
     match value.parse() {
         Ok(number) => host::port(number),
-        Err(_) => Err("must be the number of a port".to_owned()),
+        Err(_) => Err("must be a port number".to_owned()),
     }
 }
 
@@ -176,8 +180,8 @@ fn path(value: &str) -> Result<(), String> {
         .is_none_or(|at| !value[at + 4..].contains('{'));
     match plain.contains(['{', '}', '*']) || !last || !value.starts_with('/') {
         true => Err(
-            "a template begins with / and has {*} for a segment, {**} for several, \
-                     nothing of both after {**}, and no other *"
+            "a path template must start with /, use {*} for one segment and {**} for several, have no operator \
+             after {**}, and contain no other *"
                 .to_owned(),
         ),
         false => Ok(()),
@@ -206,7 +210,9 @@ fn check_source(source: &AuthorizationSource, at_path: &str, report: &mut Report
     ];
     check_values(at_path, accounts, report, |value| {
         match value.contains('*') || value.matches('/').count() > 1 {
-            true => Err("must be an account, or NAMESPACE/ACCOUNT, without *".to_owned()),
+            true => Err(
+                "must be a service account name or NAMESPACE/NAME, without wildcards".to_owned(),
+            ),
             false => Ok(()),
         }
     });
@@ -254,7 +260,7 @@ pub(super) fn check_condition(condition: &AuthorizationCondition, path: &str, re
             report.invalid(
                 field,
                 key,
-                "must be request.auth.claims[NAME], or [NAME][NAME] for one within another",
+                "must be request.auth.claims[NAME], or request.auth.claims[NAME][NAME] for a nested claim",
             );
         }
     } else if let Some(name) = header {
@@ -264,7 +270,7 @@ pub(super) fn check_condition(condition: &AuthorizationCondition, path: &str, re
         }
     } else if !KEYS.contains(&key) {
         let detail = format!(
-            "unknown attribute; it is one of request.headers[NAME], request.auth.claims[NAME], {}",
+            "unknown attribute; must be one of request.headers[NAME], request.auth.claims[NAME], {}",
             KEYS.join(", ")
         );
         report.invalid(field, key, detail);

@@ -41,7 +41,7 @@ fn config_patch(patch: &ConfigPatch, path: &str, report: &mut Report) {
                     | Operation::Add
             );
             if !inserts {
-                let detail = "only INSERT_BEFORE, INSERT_AFTER, INSERT_FIRST and ADD are possible for HTTP_FILTER here";
+                let detail = "only INSERT_BEFORE, INSERT_AFTER, INSERT_FIRST and ADD are supported for HTTP_FILTER";
                 report.forbidden(operation, detail);
             }
             let name = own.value.get("name").and_then(Value::as_str).unwrap_or("");
@@ -51,7 +51,7 @@ fn config_patch(patch: &ConfigPatch, path: &str, report: &mut Report) {
         }
         ApplyTo::VirtualHost | ApplyTo::HttpRoute => {
             if own.operation != Operation::Merge {
-                let detail = "only MERGE is possible for VIRTUAL_HOST and HTTP_ROUTE here";
+                let detail = "only MERGE is supported for VIRTUAL_HOST and HTTP_ROUTE";
                 report.forbidden(operation, detail);
             }
             route_level(&own.value, &value, report);
@@ -60,7 +60,8 @@ fn config_patch(patch: &ConfigPatch, path: &str, report: &mut Report) {
             let named = own.value.get("name").is_some_and(Value::is_string);
             let load = field(&own.value, "load_assignment", "loadAssignment");
             if own.operation != Operation::Add || !named || load.is_none() {
-                let detail = "only ADD of a rate limit service's cluster, with name and load_assignment, is possible for CLUSTER here; a service of the mesh has one already (outbound|PORT||HOST)";
+                let detail = "CLUSTER supports only ADD of a rate limit service's cluster, with name and load_assignment; a \
+                     service in the mesh already has a cluster (outbound|PORT||HOST)";
                 report.forbidden(format!("{path}.applyTo"), detail);
             }
         }
@@ -83,7 +84,8 @@ fn is_rate_limit(filter: &Map<String, Value>) -> bool {
 
 fn only_rate_limits() -> String {
     format!(
-        "EnvoyFilter is limited to rate limits here: HTTP_FILTER with {}, and their settings of VIRTUAL_HOST and HTTP_ROUTE; use VirtualService, DestinationRule, Gateway or Sidecar for the rest",
+        "EnvoyFilter is limited to rate limits in Trireme: HTTP_FILTER with {}, and their settings on VIRTUAL_HOST \
+         and HTTP_ROUTE; use VirtualService, DestinationRule, Gateway or Sidecar for anything else",
         FILTERS.join(" or ")
     )
 }

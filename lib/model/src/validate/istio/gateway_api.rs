@@ -52,7 +52,7 @@ pub(super) fn reference(named: &Reference, path: &str, report: &mut Report) {
         report.invalid(
             format!("{path}.kind"),
             named.kind.as_str(),
-            "must be the name of a kind",
+            "must be a valid kind name",
         );
     }
     port(named.port, path, report);
@@ -121,23 +121,25 @@ fn listener(listener: &Listener, path: &str, report: &mut Report) {
     if matches!(protocol, "TCP" | "UDP") && !listener.hostname.is_empty() {
         report.forbidden(
             format!("{path}.hostname"),
-            format!("{protocol} knows no hosts"),
+            format!("must not be set for protocol {protocol}"),
         );
     }
     let field = format!("{path}.tls");
     match (protocol, &listener.tls) {
-        ("HTTP" | "TCP" | "UDP", Some(_)) => report.forbidden(field, "is for HTTPS and TLS"),
-        ("TLS", None) => report.required(field, "its mode says whether TLS ends here"),
+        ("HTTP" | "TCP" | "UDP", Some(_)) => {
+            report.forbidden(field, "may only be set for protocols HTTPS and TLS")
+        }
+        ("TLS", None) => report.required(field, "tls.mode must be set for protocol TLS"),
         ("HTTPS", Some(tls)) if tls.mode != "Terminate" => report.forbidden(
             field,
-            "HTTPS ends here: the protocol TLS can be passed through",
+            "mode must be Terminate for protocol HTTPS; use protocol TLS for passthrough",
         ),
         (_, Some(tls))
             if tls.mode == "Terminate" && tls.certificate_refs.len() + tls.options.len() == 0 =>
         {
             report.required(
                 field + ".certificateRefs",
-                "TLS that ends here needs a certificate",
+                "a certificate is required when mode is Terminate",
             );
         }
         _ => {}

@@ -26,7 +26,7 @@ pub fn tls_route(object: &Object<RouteSpec>, report: &mut Report) {
     if spec.hostnames.is_empty() || spec.hostnames.iter().any(|it| host::is_address(it)) {
         report.required(
             "spec.hostnames",
-            "names that clients ask for, and no addresses",
+            "must list at least one SNI hostname, and no IP addresses",
         );
     }
     route(spec, report);
@@ -55,7 +55,7 @@ fn route(spec: &RouteSpec, report: &mut Report) {
         if parent.kind == "Service" {
             report.warn(
                 &path,
-                "this mesh follows routes at Gateways alone: for sidecars write a VirtualService",
+                "routes with a Service parent are ignored; use a VirtualService to configure sidecars",
             );
         }
     }
@@ -76,7 +76,10 @@ fn rule(rule: &Rule, path: &str, report: &mut Report) {
     at_most(rule.backend_refs.len(), MAX_ITEMS, &field, report);
     if !rule.backend_refs.is_empty() && rule.filters.iter().any(|it| it.request_redirect.is_some())
     {
-        report.forbidden(field, "what is redirected goes to no backend");
+        report.forbidden(
+            field,
+            "must not be used together with a RequestRedirect filter",
+        );
     }
     for (index, one) in rule.backend_refs.iter().enumerate() {
         let path = at(path, "backendRefs", index);
@@ -92,7 +95,7 @@ fn rule(rule: &Rule, path: &str, report: &mut Report) {
     {
         report.forbidden(
             format!("{path}.timeouts.backendRequest"),
-            "cannot be longer than the request's",
+            "must not be longer than timeouts.request",
         );
     }
 }
@@ -100,7 +103,10 @@ fn rule(rule: &Rule, path: &str, report: &mut Report) {
 fn backend(named: &Reference, path: &str, report: &mut Report) {
     reference(named, path, report);
     if named.is("", "Service") && named.port.is_none() {
-        report.required(format!("{path}.port"), "which of the Service's ports");
+        report.required(
+            format!("{path}.port"),
+            "a port is required for a Service reference",
+        );
     }
 }
 
@@ -116,7 +122,9 @@ fn plain_path(text: &str) -> Result<(), String> {
         || text.split('/').any(|it| it == "." || it == "..");
     match text.starts_with('/') && text.chars().all(fits) && !has_forbidden_part {
         true => Ok(()),
-        false => Err("must be the path of a URL, from its first /, without //, %2F and the segments . and ..".to_owned()),
+        false => {
+            Err("must be an absolute URL path without //, %2F, or . and .. segments".to_owned())
+        }
     }
 }
 
@@ -124,7 +132,7 @@ fn names<'a>(all: impl Iterator<Item = &'a String> + Clone, path: &str, report: 
     at_most(all.clone().count(), MAX_ITEMS, path, report);
     unique(all.clone().cloned(), path, report);
     for name in all.filter(|it| !header::is_name(it)) {
-        report.invalid(path, name.as_str(), "must be a name as headers have them");
+        report.invalid(path, name.as_str(), "must be a valid HTTP header name");
     }
 }
 
@@ -153,7 +161,7 @@ fn matched(matched: &Match, path: &str, report: &mut Report) {
 
 fn method(wanted: &GrpcMethod, path: &str, report: &mut Report) {
     if wanted.service.is_empty() && wanted.method.is_empty() {
-        report.required(path, "a service, a method, or both");
+        report.required(path, "must specify a service, a method, or both");
     }
     for (text, punctuation) in [(&wanted.service, "_."), (&wanted.method, "_")] {
         if wanted.r#type == "RegularExpression" {
@@ -162,7 +170,11 @@ fn method(wanted: &GrpcMethod, path: &str, report: &mut Report) {
             .chars()
             .all(|it| it.is_ascii_alphanumeric() || punctuation.contains(it))
         {
-            report.invalid(path, text.as_str(), "must be a name as protobuf has them");
+            report.invalid(
+                path,
+                text.as_str(),
+                "must be a valid protobuf service or method name",
+            );
         }
     }
 }
@@ -177,7 +189,10 @@ fn filters(all: &[Filter], rule: &Rule, path: &str, report: &mut Report) {
     if all.iter().any(|it| it.request_redirect.is_some())
         && all.iter().any(|it| it.url_rewrite.is_some())
     {
-        report.forbidden(field, "a request is redirected or rewritten, not both");
+        report.forbidden(
+            field,
+            "RequestRedirect and URLRewrite filters must not be used together",
+        );
     }
     for (index, one) in all.iter().enumerate() {
         filter(one, rule, &at(path, "filters", index), report);
@@ -217,7 +232,7 @@ fn filter(filter: &Filter, rule: &Rule, path: &str, report: &mut Report) {
         if mirror.percent > Some(100)
             || fraction.is_some_and(|it| it.numerator.max(1) > it.denominator)
         {
-            report.forbidden(path, "no more than all requests can be copied");
+            report.forbidden(path, "must not mirror more than 100% of requests");
         }
     }
     if let Some(redirect) = &filter.request_redirect {
@@ -253,7 +268,7 @@ fn union(chosen: &str, given: &[(&str, bool)], path: &str, report: &mut Report) 
         report.invalid(
             format!("{path}.type"),
             chosen,
-            "the field of this name must be given, and no other",
+            "the field for this type must be set, and no other",
         );
     }
 }
@@ -275,7 +290,7 @@ fn location(location: &Location, rule: &Rule, path: &str, report: &mut Report) {
     if of_prefix && !has_prefix {
         report.forbidden(
             path,
-            "replacePrefixMatch needs a rule with one match, of the type PathPrefix",
+            "replacePrefixMatch requires the rule to have exactly one match, of type PathPrefix",
         );
     }
 }

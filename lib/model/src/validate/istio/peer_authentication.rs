@@ -12,7 +12,7 @@ pub fn check(spec: &PeerAuthenticationSpec, report: &mut Report) {
     }
     let selects = spec.selector.as_ref();
     if selects.is_none_or(|it| it.match_labels.is_empty()) {
-        let detail = "mTLS for ports requires a selector that is not empty";
+        let detail = "portLevelMtls requires a non-empty selector";
         report.required("spec.selector", detail);
     }
     for number in spec.port_level_mtls.keys() {

@@ -31,8 +31,7 @@ pub(super) fn check_rule(rule: &JwtRule, path: &str, report: &mut Report) {
         }
     } else if rule.jwks_uri.is_empty() {
         if !is_url(&rule.issuer) {
-            let detail =
-                "the issuer is no URL at which its keys could be discovered: give jwksUri or jwks";
+            let detail = "jwksUri or jwks is required, because the issuer is not a URL that supports OIDC discovery";
             report.required(format!("{path}.jwksUri"), detail);
         }
     } else if !is_url(&rule.jwks_uri) {
@@ -60,7 +59,7 @@ pub(super) fn check_rule(rule: &JwtRule, path: &str, report: &mut Report) {
             report.invalid(
                 path,
                 name.as_str(),
-                "must be the name of a header, and not Host",
+                "must be a valid HTTP header name other than Host",
             );
         }
     }

@@ -14,7 +14,10 @@ pub fn check(spec: &TelemetrySpec, report: &mut Report) {
         for (index, one) in metrics.overrides.iter().enumerate() {
             let path = at(&path, "overrides", index);
             if one.r#match.metric.starts_with("GRPC_") && one.disabled != Some(true) {
-                report.warn(&path, "has no effect: messages of gRPC are not counted");
+                report.warn(
+                    &path,
+                    "has no effect: gRPC message metrics are not supported",
+                );
             }
             for (name, tag) in &one.tag_overrides {
                 let path = format!("{path}.tagOverrides[{name}]");
@@ -38,18 +41,24 @@ fn label(name: &str, tag: &TagOverride) -> Result<(), String> {
             .chars()
             .all(|it| it.is_ascii_alphanumeric() || it == '_')
     {
-        return Err("a label's name is a letter, then letters, digits and _".to_owned());
+        return Err(
+            "a label name must start with a letter and contain only letters, digits and _"
+                .to_owned(),
+        );
     }
     match tag.operation {
         TagOperation::Upsert => expression::check_label(&tag.value),
         TagOperation::Remove if tag.value.is_empty() => Ok(()),
-        TagOperation::Remove => Err("what is removed has no value".to_owned()),
+        TagOperation::Remove => Err("value must not be set when operation is REMOVE".to_owned()),
     }
 }
 
 fn check_tracing(tracing: &Tracing, path: &str, report: &mut Report) {
     if tracing.providers.len() > 1 {
-        report.forbidden(format!("{path}.providers"), "spans go to one provider");
+        report.forbidden(
+            format!("{path}.providers"),
+            "at most one tracing provider is supported",
+        );
     }
     let percentage = tracing.random_sampling_percentage.unwrap_or_default();
     if !(0.0..=100.0).contains(&percentage) {
@@ -62,7 +71,10 @@ fn check_tracing(tracing: &Tracing, path: &str, report: &mut Report) {
     for (name, tag) in &tracing.custom_tags {
         let path = format!("{path}.customTags[{name}]");
         if name.is_empty() || *tag == Default::default() {
-            report.required(path, "a name, and one of literal, environment and header");
+            report.required(
+                path,
+                "a custom tag requires a name and one of literal, environment or header",
+            );
         } else if let Some(from) = &tag.header {
             report.check(&path, from.name.as_str(), header::matched_name(&from.name));
         }

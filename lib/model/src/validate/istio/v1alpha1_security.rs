@@ -23,7 +23,7 @@ pub fn mesh_policy(object: &Policy, report: &mut Report) {
         true => policy(object, report),
         false => report.forbidden(
             "spec.targets",
-            "a MeshPolicy is for all Services: write a Policy for some",
+            "a MeshPolicy applies to all Services; use a Policy to target specific ones",
         ),
     }
 }
@@ -31,7 +31,7 @@ pub fn mesh_policy(object: &Policy, report: &mut Report) {
 pub fn policy(object: &Policy, report: &mut Report) {
     let spec = &object.spec;
     if spec.targets.is_empty() != (object.name() == SINGLETON_NAME) {
-        let detail = "a policy without targets is named \"default\", and no other is";
+        let detail = "must be \"default\" if and only if the policy has no targets";
         report.invalid("metadata.name", object.name(), detail);
     }
     for (index, target) in spec.targets.iter().enumerate() {
@@ -59,7 +59,7 @@ pub fn policy(object: &Policy, report: &mut Report) {
     let choices = spec.origins.iter().map(|it| it.jwt.trigger_rules.len() + 1);
     if choices.fold(1, usize::saturating_mul) > MAX_TRIGGER_COMBINATIONS {
         let detail = format!(
-            "their triggerRules combine in more than {MAX_TRIGGER_COMBINATIONS} ways: put more paths into fewer rules"
+            "the triggerRules have more than {MAX_TRIGGER_COMBINATIONS} combinations; merge their paths into fewer rules"
         );
         report.forbidden("spec.origins", detail);
     }
@@ -78,7 +78,7 @@ pub fn policy(object: &Policy, report: &mut Report) {
                 } else if *paths == PathMatch::default() {
                     report.required(
                         &path,
-                        "each path has one of exact, prefix, suffix and regex",
+                        "each path must set one of exact, prefix, suffix or regex",
                     );
                 }
             }
@@ -91,7 +91,7 @@ pub fn config(object: &ClusterRbacConfig, report: &mut Report) {
         report.invalid(
             "metadata.name",
             object.name(),
-            "there is one, named \"default\"",
+            "must be \"default\": only one ClusterRbacConfig is allowed",
         );
     }
     let spec = &object.spec;
@@ -100,7 +100,9 @@ pub fn config(object: &ClusterRbacConfig, report: &mut Report) {
         (RbacMode::OnWithExclusion, "spec.exclusion", &spec.exclusion),
     ] {
         match (spec.mode == mode, target) {
-            (true, None) => report.required(path, "this mode goes by it; {} is nobody"),
+            (true, None) => {
+                report.required(path, "required in this mode; use {} to select nothing")
+            }
             (false, Some(_)) => report.warn(path, "has no effect in this mode"),
             _ => {}
         }
@@ -115,7 +117,7 @@ pub fn role(object: &ServiceRole, report: &mut Report) {
                 report.invalid(
                     &path,
                     value.as_str(),
-                    "paths and methods are not empty, and no templates",
+                    "paths and methods must not be empty or contain templates",
                 );
             }
         }
@@ -134,7 +136,7 @@ pub fn binding(object: &ServiceRoleBinding, report: &mut Report) {
         if *subject == Subject::default() {
             report.required(
                 &path,
-                "one of user, group and properties; the user * is everybody",
+                "must set one of user, group or properties; use user \"*\" to match everyone",
             );
         }
         for (key, value) in &subject.properties {

@@ -23,7 +23,7 @@ impl Driver {
         let is_v1beta1 = !has("v1.DRAPlugin");
         if is_v1beta1 && !has("v1beta1.DRAPlugin") {
             return Err(format!(
-                "the driver serves [{}], and this node asks v1.DRAPlugin or v1beta1.DRAPlugin",
+                "the driver serves [{}], but this node requires v1.DRAPlugin or v1beta1.DRAPlugin",
                 services.join(", ")
             ));
         }
@@ -91,6 +91,6 @@ impl Driver {
 fn failed(call: &str, error: Option<String>) -> String {
     let cause = error
         .as_deref()
-        .unwrap_or("the answer leaves the claim out");
+        .unwrap_or("the response does not include the claim");
     format!("{call} failed: {cause}")
 }

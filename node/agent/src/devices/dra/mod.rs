@@ -174,10 +174,10 @@ async fn prepare_one(
     let claim = claim.map_err(|error| error.to_string())?;
     let claim = ResourceClaim::read(claim).map_err(|error| error.to_string())?;
     if is_own && !is_controlled_by(&claim, pod) {
-        return Err("it was not created for this pod".to_owned());
+        return Err("the claim was not created for this pod".to_owned());
     }
     if !is_reserved_for(&claim, pod) {
-        return Err("it is not reserved for this pod".to_owned());
+        return Err("the claim is not reserved for this pod".to_owned());
     }
     let mut claim_state = ClaimCheckpoint {
         namespace: namespace.to_owned(),

@@ -43,14 +43,14 @@ impl Slices {
             match delete_slices(manager, &driver).await {
                 Ok(()) => changed |= self.last_seen.remove(&driver).is_some(),
                 Err(error) => {
-                    tracing::warn!(driver, %error, "the slices of a driver that is gone were not deleted");
+                    tracing::warn!(driver, %error, "failed to delete the ResourceSlices of an unregistered DRA driver");
                     self.last_seen.insert(driver, Instant::now());
                 }
             }
         }
         let names: Vec<&String> = self.last_seen.keys().collect();
         if changed && let Err(error) = checkpoint::write_json(&self.file, &names) {
-            tracing::warn!(%error, "the drivers of devices were not noted");
+            tracing::warn!(%error, "failed to checkpoint the DRA driver list");
         }
     }
 }

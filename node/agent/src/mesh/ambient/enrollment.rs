@@ -44,7 +44,7 @@ pub(super) async fn build_config(member: &Member) -> Result<ProxyConfig, String>
         .services
         .get(&("default".to_owned(), "kubernetes".to_owned()));
     let api = api.and_then(|it| it.spec.as_ref()?.cluster_ip.as_ref()?.parse().ok());
-    let api = api.ok_or("the node has not heard of Service default/kubernetes")?;
+    let api = api.ok_or("the node has not received Service default/kubernetes yet")?;
     let file = |name: &str| std::fs::read_to_string(member.etc.join(name)).unwrap_or_default();
     let settings = json!({
         "network": member.network.to_string_lossy(),
@@ -114,7 +114,7 @@ pub(super) fn exists(directory: &Path) -> bool {
 pub(super) fn remove(directory: &Path) {
     match std::fs::remove_dir_all(directory) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            tracing::warn!(directory = %directory.display(), %error, "an order of the node's proxy could not be removed");
+            tracing::warn!(directory = %directory.display(), %error, "failed to remove a pod's node proxy configuration");
         }
         _ => {}
     }

@@ -57,7 +57,11 @@ impl Member {
             };
             let pause = match (&outcome, desired) {
                 (Err(problem), _) => {
-                    tracing::debug!(uid = self.uid, problem, "a pod's enrolment is held up");
+                    tracing::debug!(
+                        uid = self.uid,
+                        problem,
+                        "failed to update a pod's mesh enrollment; retrying"
+                    );
                     RETRY_INTERVAL
                 }
                 (Ok(()), DesiredMembership::Removed) => LEAVE_DELAY,
@@ -70,7 +74,11 @@ impl Member {
                     match self.leave().await {
                         Ok(()) => return,
                         Err(problem) => {
-                            tracing::warn!(uid = self.uid, problem, "a pod cannot leave the mesh")
+                            tracing::warn!(
+                                uid = self.uid,
+                                problem,
+                                "failed to remove a pod from the mesh"
+                            )
                         }
                     }
                 }
@@ -86,7 +94,7 @@ impl Member {
     ) -> Result<T, String> {
         let ambient = &self.ambient;
         let directory = ambient.enrollment_dir(&self.name);
-        let mut outcome = Err("the pod's network is gone".to_owned());
+        let mut outcome = Err("the pod's network namespace was removed".to_owned());
         ambient.enrollments.send_if_modified(|all| {
             let Some(own) = all.get_mut(&self.uid).filter(|it| it.name == self.name) else {
                 return false;
@@ -146,7 +154,7 @@ impl Member {
         match joined.await {
             Ok(()) => self.set_stage(Stage::Served).await,
             Err(problem) => {
-                let message = format!("the node's proxy does not serve the pod yet: {problem}");
+                let message = format!("the node proxy is not serving the pod yet: {problem}");
                 self.set_stage(Stage::Joining(Some(message))).await?;
                 Err(problem)
             }

@@ -339,7 +339,7 @@ pub(crate) async fn wait_until_intercepted(
         .await
         .map_err(|_| match stage() {
             Some(Stage::Joining(Some(problem))) => problem,
-            _ => "the node's proxy does not serve the pod yet".to_owned(),
+            _ => "the node proxy is not serving the pod yet".to_owned(),
         })
 }
 

@@ -39,7 +39,7 @@ async fn list_with_retry(ambient: &Ambient) -> BTreeSet<String> {
     loop {
         match list(ambient).await {
             Ok(names) => return names,
-            Err(error) => tracing::debug!(%error, "the mesh's namespaces cannot be listed"),
+            Err(error) => tracing::debug!(%error, "failed to list the ambient mode namespaces"),
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
@@ -78,7 +78,7 @@ async fn apply(ambient: &Ambient, names: &BTreeSet<String>) {
         trireme_atomic_file::replace(&directory.join(FILE), &serde_json::to_vec(names)?)
     });
     if let Err(error) = written {
-        tracing::warn!(%error, "the mesh's namespaces were not kept");
+        tracing::warn!(%error, "failed to checkpoint the ambient mode namespaces");
     }
     let before = ambient.namespaces.send_replace(names.clone());
     for handle in ambient.pods.all() {

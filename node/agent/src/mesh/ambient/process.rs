@@ -47,7 +47,7 @@ impl ProxyStatus {
             _ => Err(self
                 .failure
                 .clone()
-                .unwrap_or_else(|| "it does not answer".to_owned())),
+                .unwrap_or_else(|| "the proxy is not responding".to_owned())),
         }
     }
 }
@@ -64,10 +64,12 @@ pub(super) async fn supervise(ambient: &Ambient) {
         let is_needed = !configs.borrow().is_empty();
         let failure = is_needed.then(|| {
             let log = ambient.directory.join("proxy.log");
-            let cause =
-                result.map_or_else(|error| error.to_string(), |()| "it has ended".to_owned());
-            tracing::warn!(cause, log = %log.display(), "the node's proxy is started anew");
-            format!("{cause}; see {} on its node", log.display())
+            let cause = result.map_or_else(
+                |error| error.to_string(),
+                |()| "the proxy exited".to_owned(),
+            );
+            tracing::warn!(cause, log = %log.display(), "restarting the node proxy");
+            format!("{cause}; see {} on the node", log.display())
         });
         ambient.proxy_status.send_replace(ProxyStatus {
             pods: BTreeMap::new(),
@@ -98,11 +100,13 @@ async fn connect_or_start(ambient: &Ambient) -> io::Result<()> {
             return run_session(ambient, stream).await;
         }
         if let Some(status) = child.try_wait()? {
-            return Err(io::Error::other(format!("it has ended with {status}")));
+            return Err(io::Error::other(format!("the proxy exited with {status}")));
         }
         if started.elapsed() > START_TIMEOUT {
             child.kill().await?;
-            return Err(io::Error::other("it has not begun to listen"));
+            return Err(io::Error::other(
+                "timed out waiting for the proxy to listen",
+            ));
         }
     }
 }
@@ -149,7 +153,9 @@ fn start(ambient: &Ambient) -> io::Result<Child> {
         .stdout(log.try_clone()?)
         .stderr(log)
         .spawn()
-        .map_err(|error| io::Error::other(format!("starting {}: {error}", binary.display())))?;
+        .map_err(|error| {
+            io::Error::other(format!("failed to start {}: {error}", binary.display()))
+        })?;
     if let Some(pid) = child.id() {
         if let Err(error) = cgroup.join(pid) {
             child.start_kill()?;

@@ -134,11 +134,11 @@ impl Announcer {
                 None
             }
             Effect::Started(IpAddr::V4(address)) => {
-                tracing::info!(%address, "this node answers for a load balancer's address");
+                tracing::info!(%address, "announcing a load balancer IP from this node");
                 Some(AnnouncerEvent::Started(address))
             }
             Effect::Stopped(address) => {
-                tracing::info!(%address, "this node no longer answers for a load balancer's address");
+                tracing::info!(%address, "stopped announcing a load balancer IP from this node");
                 None
             }
             Effect::Conflict(IpAddr::V4(address)) => {
@@ -149,7 +149,7 @@ impl Announcer {
         if let Some(event) = event
             && let Err(error) = self.events.try_send(event)
         {
-            tracing::debug!(%error, "an event was dropped");
+            tracing::debug!(%error, "dropped a load balancer event");
         }
     }
 
@@ -203,7 +203,7 @@ impl State {
             match socket {
                 Ok(socket) => self.peer_socket = Some(socket),
                 Err(error) => {
-                    tracing::debug!(%address, %error, "other nodes cannot ask this one what it answers for");
+                    tracing::debug!(%address, %error, "failed to bind the L2 election socket");
                 }
             }
         }
@@ -221,7 +221,9 @@ impl State {
                 Ok(socket) => {
                     self.links.insert(link, socket);
                 }
-                Err(error) => tracing::debug!(link, %error, "no address is announced there"),
+                Err(error) => {
+                    tracing::debug!(link, %error, "failed to open an ARP socket; addresses are not announced on this link")
+                }
             }
         }
     }
@@ -267,7 +269,7 @@ impl State {
             && let Err(error) = socket.send_to(&message.encode(), to)
         {
             // It is sent again in a moment, and silence is noticed.
-            tracing::debug!(%to, %error, "a node was not asked, or not answered");
+            tracing::debug!(%to, %error, "failed to send an L2 election message");
         }
     }
 
@@ -331,7 +333,7 @@ impl State {
             Ok((length, from)) => Some((Message::decode(&buffer[..length]), from)),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => None,
             Err(error) => {
-                tracing::debug!(%error, "other nodes are not heard");
+                tracing::debug!(%error, "failed to receive an L2 election message");
                 self.peer_socket = None;
                 None
             }
@@ -343,7 +345,7 @@ impl State {
             Ok(packet) => packet,
             Err(error) => {
                 // Opened again in a moment, if the link is there.
-                tracing::debug!(link, %error, "ARP is not heard");
+                tracing::debug!(link, %error, "failed to receive an ARP packet");
                 self.links.remove(&link);
                 None
             }
@@ -406,7 +408,7 @@ impl State {
 
     fn send_arp(&self, link: u32, packet: &Packet) {
         if let Some(Err(error)) = self.links.get(&link).map(|it| it.send(packet)) {
-            tracing::debug!(link, %error, "an ARP packet was not sent");
+            tracing::debug!(link, %error, "failed to send an ARP packet");
         }
     }
 }

@@ -61,7 +61,7 @@ fn apply_change<T: Typed>(all: &mut BTreeMap<String, T>, change: Change) -> bool
                     true
                 }
                 Err(error) => {
-                    tracing::warn!(key, %error, "an object about address pools cannot be read");
+                    tracing::warn!(key, %error, "failed to parse an IPAddressPool or L2Advertisement");
                     false
                 }
             }
@@ -80,7 +80,7 @@ async fn wait_until_served(network: &NodeNetwork) {
         .list(kinds::L2_ADVERTISEMENT, &options)
         .await
     {
-        tracing::debug!(%error, "address pools cannot be listed");
+        tracing::debug!(%error, "failed to list L2Advertisements");
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
@@ -149,7 +149,7 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
     let thread = match thread.spawn(move || announcer.run(&runtime)) {
         Ok(thread) => thread,
         Err(error) => {
-            tracing::error!(%error, "no load balancer's address is announced from here");
+            tracing::error!(%error, "failed to start the announcer thread; this node cannot announce load balancer IPs");
             return;
         }
     };
@@ -197,7 +197,7 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
                     let nodes = candidates.borrow_and_update().clone();
                     let query = link_query(&owned, &nodes, &l2_config);
                     if let Err(error) = link_cache.refresh(query.0, query.1).await {
-                        tracing::warn!(error, "this machine's links are not known");
+                        tracing::warn!(error, "failed to query the host's network interfaces");
                     }
                     let name = &network.context.config.name;
                     let new = assignments(&owned, &view, &nodes, &l2_config, &link_cache.links, name);
@@ -221,7 +221,7 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
     drop(sender);
     let ended = tokio::task::spawn_blocking(move || thread.join()).await;
     if !matches!(ended, Ok(Ok(()))) {
-        tracing::error!("the thread that announces addresses failed");
+        tracing::error!("the load balancer announcer thread failed");
     }
 }
 
@@ -268,7 +268,7 @@ fn record_event(network: &NodeNetwork, owned: &BTreeMap<Ipv4Addr, Owner>, event:
                 service,
                 EventType::Warning,
                 "AddressConflict",
-                format!("{address} is in use by another machine, whose hardware address is {mac}"),
+                format!("{address} is in use by another host with MAC address {mac}"),
             );
         }
     }

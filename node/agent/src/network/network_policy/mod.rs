@@ -47,7 +47,7 @@ struct LocalPods {
 pub(crate) struct Policies {
     local_pods: watch::Sender<LocalPods>,
     /// The last of the changes that the kernel's rules contain.
-    wait_until_applied: watch::Sender<u64>,
+    applied_generation: watch::Sender<u64>,
 }
 
 impl Policies {
@@ -69,7 +69,7 @@ impl Policies {
                 generation: 1,
             })
             .0,
-            wait_until_applied: watch::channel(0).0,
+            applied_generation: watch::channel(0).0,
         }
     }
 
@@ -92,11 +92,11 @@ impl Policies {
 
     /// Waits until the kernel judges by what was known at that change.
     pub async fn wait_until_applied(&self, change: u64) -> Result<(), String> {
-        let mut now = self.wait_until_applied.subscribe();
+        let mut now = self.applied_generation.subscribe();
         let reached = now.wait_for(|now| *now >= change);
         match tokio::time::timeout(APPLY_TIMEOUT, reached).await {
             Ok(Ok(_)) => Ok(()),
-            _ => Err("network policies are not in force yet".to_owned()),
+            _ => Err("timed out waiting for NetworkPolicies to be applied".to_owned()),
         }
     }
 }
@@ -175,7 +175,7 @@ impl State {
                 }
                 Err(error) => {
                     let (namespace, name) = key(&policy);
-                    tracing::warn!(namespace, name, %error, "a network policy cannot be read");
+                    tracing::warn!(namespace, name, %error, "failed to parse a NetworkPolicy");
                     return false;
                 }
             },
@@ -264,14 +264,14 @@ async fn wait_until_served(network: &NodeNetwork) {
             Err(error) if error.is_not_found() => {
                 network
                     .policies
-                    .wait_until_applied
+                    .applied_generation
                     .send_replace(ALL_GENERATIONS);
             }
-            Err(error) => tracing::debug!(%error, "network policies cannot be listed"),
+            Err(error) => tracing::debug!(%error, "failed to list NetworkPolicies"),
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
-    network.policies.wait_until_applied.send_replace(0);
+    network.policies.applied_generation.send_replace(0);
 }
 
 /// Follows policies and whom they mean, and keeps the kernel's rules, until `shutdown`.
@@ -316,18 +316,18 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
                         Ok((kept, Ok(()))) => {
                             state = kept;
                             if is_due {
-                                network.policies.wait_until_applied.send_replace(now.generation);
+                                network.policies.applied_generation.send_replace(now.generation);
                                 network.set_network_problem("policies", None);
                             }
                         }
                         Ok((kept, Err(error))) => {
                             state = kept;
-                            tracing::error!(%error, "network policies could not be written");
+                            tracing::error!(%error, "failed to apply NetworkPolicy rules");
                             network.set_network_problem("policies", Some(error));
                             due = Some(Instant::now() + RETRY_INTERVAL);
                         }
                         Err(error) => {
-                            tracing::error!(%error, "writing network policies failed");
+                            tracing::error!(%error, "the NetworkPolicy sync task failed");
                             network.set_network_problem("policies", Some(error.to_string()));
                             return;
                         }
@@ -354,7 +354,7 @@ fn write<A: Address>(
         tracing::debug!(
             family = A::NAME,
             elements = report.added,
-            "new rules for network policies"
+            "rebuilt the NetworkPolicy rules"
         );
     }
     Ok(())
@@ -362,7 +362,7 @@ fn write<A: Address>(
 
 fn restore_if_removed<A: Address>(rules: &mut PolicyRules<A>) -> Result<(), NetworkError> {
     if rules.restore_if_missing()? {
-        tracing::warn!("somebody removed the rules for network policies; they are back");
+        tracing::warn!("restored NetworkPolicy rules that another process removed");
     }
     Ok(())
 }

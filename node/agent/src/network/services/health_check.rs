@@ -57,7 +57,7 @@ async fn serve_port(network: Arc<NodeNetwork>, port: u16, key: Key) {
     loop {
         let Err(error) = listen(&network, port, &key).await;
         let message = format!(
-            "node {} cannot answer health checks at port {port}: {error}",
+            "node {} failed to serve health checks on port {port}: {error}",
             network.context.config.name
         );
         let service = network.services.borrow().services.get(&key).cloned();

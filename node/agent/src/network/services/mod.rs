@@ -68,7 +68,7 @@ impl Services {
                         true
                     }
                     Err(error) => {
-                        tracing::warn!(namespace = key.0, name = key.1, %error, "a service cannot be read");
+                        tracing::warn!(namespace = key.0, name = key.1, %error, "failed to parse a Service");
                         false
                     }
                 }
@@ -100,7 +100,7 @@ impl Services {
                         true
                     }
                     Err(error) => {
-                        tracing::warn!(namespace, name, %error, "an endpoint slice cannot be read");
+                        tracing::warn!(namespace, name, %error, "failed to parse an EndpointSlice");
                         false
                     }
                 }
@@ -217,7 +217,7 @@ pub(crate) async fn run(
     }
     drop(kernel_sender);
     if let Err(error) = (&mut kernel_task).await {
-        tracing::error!(%error, "the task that keeps service rules failed");
+        tracing::error!(%error, "the Service rule sync task failed");
     }
 }
 
@@ -305,11 +305,11 @@ async fn sync_rules_loop(
                         Ok(conflicts) => {
                             network.set_network_problem("rules", None);
                             for conflict in conflicts {
-                                tracing::warn!(conflict, "a service rule is left out");
+                                tracing::warn!(conflict, "skipped a conflicting Service rule");
                             }
                         }
                         Err(error) => {
-                            tracing::error!(%error, "service rules could not be written");
+                            tracing::error!(%error, "failed to sync Service rules");
                             network.set_network_problem("rules", Some(error.to_string()));
                             let retry = sender.clone();
                             tokio::spawn(async move {
@@ -320,7 +320,7 @@ async fn sync_rules_loop(
                     }
                 }
                 Err(error) => {
-                    tracing::error!(%error, "writing service rules failed");
+                    tracing::error!(%error, "the Service rule sync task failed");
                     return;
                 }
             }

@@ -63,16 +63,17 @@ pub(super) async fn wait(request: &MountRequest<'_>) -> Result<BTreeMap<String, 
     let describe_wait = || {
         let (attachment, driver) = (name(request), &volume.driver);
         format!(
-            "VolumeAttachment {attachment} waits for the controller of driver {driver} to attach it to this node"
+            "waiting for the controller of driver {driver} to attach the volume to this node (VolumeAttachment \
+             {attachment})"
         )
     };
     let waiting = async {
         tokio::select! {
             attached = arrived => match attached {
                 true => Ok(()),
-                false => Err("the agent is ending".to_owned()),
+                false => Err("the agent is shutting down".to_owned()),
             },
-            () = terminating => Err("the pod is ending".to_owned()),
+            () = terminating => Err("the pod is terminating".to_owned()),
             () = tokio::time::sleep(ATTACH_TIMEOUT) => Err(describe_wait()),
         }
     };
@@ -93,7 +94,7 @@ pub(super) async fn publish_context(
         .and_then(|it| VolumeAttachment::read(it).map_err(|error| failed(error.to_string())))?;
     if attachment.metadata.deletion_timestamp.is_some() {
         return Err(format!(
-            "VolumeAttachment {name}: it is being detached from this node"
+            "VolumeAttachment {name}: the volume is being detached from this node"
         ));
     }
     let status = attachment.status.unwrap_or_default();

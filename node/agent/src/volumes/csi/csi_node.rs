@@ -50,7 +50,7 @@ fn labels(node: &Node, infos: &DriverInfos) -> Map<String, Value> {
                 key,
                 value,
                 existing,
-                "a driver's label is not put on the node"
+                "skipping a CSI topology label that conflicts with an existing label or is not allowed"
             );
         } else {
             labels.insert(key.clone(), value.as_str().into());

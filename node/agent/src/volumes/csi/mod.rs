@@ -211,7 +211,7 @@ impl MountRequest<'_> {
                 volume_context: volume.attributes.clone(),
             };
             self.warn_if_slow(driver.stage(request), || {
-                format!("driver {} has not staged it yet", volume.driver)
+                format!("waiting for driver {} to stage the volume", volume.driver)
             })
             .await?;
         }
@@ -278,7 +278,7 @@ impl MountRequest<'_> {
             volume_context: context,
         };
         self.warn_if_slow(driver.publish(request), || {
-            format!("driver {} has not published it yet", volume.driver)
+            format!("waiting for driver {} to publish the volume", volume.driver)
         })
         .await
     }
@@ -336,7 +336,7 @@ impl MountRequest<'_> {
         }
         let name = &self.volume.name;
         let message = format!(
-            "MountVolume.SetUp of volume {name:?} goes on: {}",
+            "MountVolume.SetUp for volume {name:?} is still in progress: {}",
             waiting()
         );
         let record = EventRecord::warning("FailedMount", message, None);

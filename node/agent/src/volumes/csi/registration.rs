@@ -27,7 +27,7 @@ pub(crate) async fn connect(
         |version: &String| version.trim_start_matches('v').split('.').next() == Some("1");
     if !versions.iter().any(is_supported) {
         return Err(format!(
-            "driver {name:?} speaks versions [{}] of the interface, and this node 1",
+            "driver {name:?} supports CSI versions [{}], but this node requires version 1",
             versions.join(", ")
         ));
     }
@@ -76,7 +76,9 @@ impl DriverRegistry {
         {
             match csi_node::write(&manager.context, &node, &self.infos).await {
                 Ok(()) => self.published = Some(self.infos.clone()),
-                Err(error) => tracing::warn!(%error, "the cluster was not told of storage drivers"),
+                Err(error) => {
+                    tracing::warn!(%error, "failed to publish the CSI drivers in the CSINode object")
+                }
             }
         }
     }

@@ -61,7 +61,7 @@ async fn republish_pod(manager: &VolumeManager, snapshot: PodSnapshot) {
                 uid,
                 volume = name,
                 error,
-                "a volume's content is not renewed"
+                "failed to republish a CSI volume"
             );
         }
     }

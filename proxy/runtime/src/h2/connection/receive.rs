@@ -47,7 +47,7 @@ impl Connection {
         {
             return Err(connection_error(
                 Reason::PROTOCOL_ERROR,
-                "a frame within a block of headers",
+                "unexpected frame inside a header block",
             ));
         }
         match head.kind {
@@ -58,7 +58,7 @@ impl Connection {
                 if head.stream == 0 {
                     return Err(connection_error(
                         Reason::PROTOCOL_ERROR,
-                        "PRIORITY of no stream",
+                        "PRIORITY on stream 0",
                     ));
                 }
                 // Priorities were withdrawn (§5.3); a wrong length is an error still.
@@ -78,7 +78,10 @@ impl Connection {
                     connection_error(Reason::FRAME_SIZE_ERROR, "PING is not 8 octets")
                 })?;
                 if head.stream != 0 {
-                    return Err(connection_error(Reason::PROTOCOL_ERROR, "PING of a stream"));
+                    return Err(connection_error(
+                        Reason::PROTOCOL_ERROR,
+                        "PING on a non-zero stream",
+                    ));
                 }
                 if head.has(flag::ACK) {
                     self.ping_acked = true;
@@ -109,7 +112,7 @@ impl Connection {
         if stream_id == 0 || self.is_idle(stream_id) {
             return Err(connection_error(
                 Reason::PROTOCOL_ERROR,
-                "DATA of no stream",
+                "DATA on stream 0 or an idle stream",
             ));
         }
         // All of the payload counts, padding included (§6.9.1).
@@ -169,7 +172,7 @@ impl Connection {
         }
         Err(connection_error(
             Reason::STREAM_CLOSED,
-            "a frame of a stream that is closed",
+            "frame on a closed stream",
         ))
     }
 
@@ -181,7 +184,7 @@ impl Connection {
         {
             return Err(connection_error(
                 Reason::PROTOCOL_ERROR,
-                "HEADERS of no stream",
+                "HEADERS with an invalid stream ID",
             ));
         }
         let mut block = unpadded(head, payload).ok_or(connection_error(
@@ -191,7 +194,7 @@ impl Connection {
         if head.has(flag::PRIORITY) {
             block = block.get(5..).ok_or(connection_error(
                 Reason::FRAME_SIZE_ERROR,
-                "HEADERS are too short",
+                "HEADERS frame is too short",
             ))?;
         }
         let end_stream = head.has(flag::END_STREAM);
@@ -211,7 +214,7 @@ impl Connection {
         let Some(mut reading) = self.partial_headers.take() else {
             return Err(connection_error(
                 Reason::PROTOCOL_ERROR,
-                "CONTINUATION of no headers",
+                "CONTINUATION without preceding HEADERS",
             ));
         };
         reading.continuations += 1;
@@ -220,7 +223,7 @@ impl Connection {
         {
             return Err(connection_error(
                 Reason::ENHANCE_YOUR_CALM,
-                "a block of headers is too large",
+                "header block is too large",
             ));
         }
         reading.bytes.extend_from_slice(payload);
@@ -237,10 +240,7 @@ impl Connection {
         self.decoder
             .decode(bytes, |field, bytes| block.add(field, bytes))
             .map_err(|_| {
-                connection_error(
-                    Reason::COMPRESSION_ERROR,
-                    "a block of headers cannot be read",
-                )
+                connection_error(Reason::COMPRESSION_ERROR, "failed to decode a header block")
             })?;
         let Some(stream) = self.streams.get_mut(&stream_id) else {
             if self.role == Role::Server && stream_id > self.last_peer_stream {
@@ -345,7 +345,7 @@ impl Connection {
         if head.stream == 0 || self.is_idle(head.stream) {
             return Err(connection_error(
                 Reason::PROTOCOL_ERROR,
-                "RST_STREAM of no stream",
+                "RST_STREAM on stream 0 or an idle stream",
             ));
         }
         let Some(stream) = self.streams.get_mut(&head.stream) else {
@@ -373,14 +373,14 @@ impl Connection {
         if head.stream != 0 {
             return Err(connection_error(
                 Reason::PROTOCOL_ERROR,
-                "SETTINGS of a stream",
+                "SETTINGS on a non-zero stream",
             ));
         }
         if head.has(flag::ACK) {
             if !payload.is_empty() {
                 return Err(connection_error(
                     Reason::FRAME_SIZE_ERROR,
-                    "SETTINGS' acknowledgement has a payload",
+                    "SETTINGS acknowledgement has a payload",
                 ));
             }
             if !std::mem::replace(&mut self.settings_acked, true) {
@@ -394,7 +394,7 @@ impl Connection {
         if !payload.len().is_multiple_of(6) {
             return Err(connection_error(
                 Reason::FRAME_SIZE_ERROR,
-                "SETTINGS are not 6 octets each",
+                "SETTINGS length is not a multiple of 6 octets",
             ));
         }
         if payload.len() / 6 > MAX_SETTINGS {
@@ -446,7 +446,7 @@ impl Connection {
 
     /// The peer's streams have such a window from now on, those under way, too; it may become negative (§6.9.2).
     fn initial_window(&mut self, value: u32) -> Result<(), FrameError> {
-        let overflow = connection_error(Reason::FLOW_CONTROL_ERROR, "a window is too large");
+        let overflow = connection_error(Reason::FLOW_CONTROL_ERROR, "flow-control window overflow");
         let value = i64::from(value);
         if value > frame::MAX_WINDOW {
             return Err(overflow);
@@ -471,13 +471,13 @@ impl Connection {
             if increment == 0 {
                 return Err(connection_error(
                     Reason::PROTOCOL_ERROR,
-                    "WINDOW_UPDATE by nothing",
+                    "WINDOW_UPDATE with an increment of 0",
                 ));
             }
             if !self.send_window.change(i64::from(increment)) {
                 return Err(connection_error(
                     Reason::FLOW_CONTROL_ERROR,
-                    "a window is too large",
+                    "flow-control window overflow",
                 ));
             }
             self.exhausted_since = None;
@@ -487,7 +487,7 @@ impl Connection {
         if self.is_idle(head.stream) {
             return Err(connection_error(
                 Reason::PROTOCOL_ERROR,
-                "WINDOW_UPDATE of no stream",
+                "WINDOW_UPDATE on an idle stream",
             ));
         }
         let Some(stream) = self
@@ -516,7 +516,7 @@ impl Connection {
         if head.stream != 0 {
             return Err(connection_error(
                 Reason::PROTOCOL_ERROR,
-                "GOAWAY of a stream",
+                "GOAWAY on a non-zero stream",
             ));
         }
         let last = payload

@@ -22,13 +22,13 @@ pub enum DecodeError {
     #[error("an integer is too large")]
     Integer,
     /// An index that no table has.
-    #[error("an index is in no table")]
+    #[error("a table index is out of range")]
     Index,
     /// Not a string in the Huffman code.
-    #[error("a string is not in the Huffman code")]
+    #[error("a string has an invalid Huffman encoding")]
     Huffman,
     /// A table larger than we allow, or a change of its size after a field.
-    #[error("a change of the table's size is out of bounds or out of place")]
+    #[error("a table size update is too large or follows a field")]
     TableSize,
 }
 

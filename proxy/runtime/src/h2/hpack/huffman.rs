@@ -77,7 +77,10 @@ const fn tables() -> Tables {
         length += 1;
     }
     // A whole code uses up every combination of bits.
-    assert!(code as u64 == 1 << (LONGEST + 1), "the code is not whole");
+    assert!(
+        code as u64 == 1 << (LONGEST + 1),
+        "the Huffman code is incomplete"
+    );
     tables
 }
 

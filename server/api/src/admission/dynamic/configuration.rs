@@ -101,7 +101,7 @@ fn binding(of: &'static Kind, object: &Value) -> Entry {
 impl Entry {
     fn read(kv: &KeyValue) -> Option<Entry> {
         let object: Value = serde_json::from_slice(&kv.value)
-            .inspect_err(|error| tracing::warn!(%error, "an admission configuration is not JSON"))
+            .inspect_err(|error| tracing::warn!(%error, "failed to parse a stored admission configuration as JSON"))
             .ok()?;
         let is = |kind: &Kind| kv.key.starts_with(kind.prefix(None).as_bytes());
         let webhooks = || {
@@ -237,7 +237,7 @@ impl DynamicConfig {
         if tokio::time::timeout(SYNC_TIMEOUT, synced).await.is_err() {
             tracing::warn!(
                 revision,
-                "webhooks and policies did not reach a write in time"
+                "timed out waiting for an admission configuration change to take effect"
             );
         }
     }
@@ -264,7 +264,7 @@ impl ConfigWatcher {
 }
 
 impl store::WatchCache for ConfigWatcher {
-    const DESCRIPTION: &'static str = "webhooks and policies";
+    const DESCRIPTION: &'static str = "admission webhooks and policies";
 
     /// What did not change is kept, with what is known of it.
     fn reload(&mut self, store: &Store) -> Result<Revision, String> {

@@ -148,7 +148,10 @@ pub(super) async fn mutate(
         {
             Match::Yes if subject.has_own_type => {
                 let what = (subject.kind.plural(), review.subresource());
-                Err(format!("policies cannot change {}/{}", what.0, what.1))
+                Err(format!(
+                    "admission policies cannot mutate {}/{}",
+                    what.0, what.1
+                ))
             }
             Match::Yes => policy
                 .rules

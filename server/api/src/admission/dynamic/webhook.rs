@@ -142,7 +142,7 @@ impl Webhook {
         mutating: bool,
     ) -> Result<Value, String> {
         if review.identity().is_system_component() && self.recently_hung() {
-            return Err("it has not answered a moment ago".to_owned());
+            return Err("skipped because a recent call to the webhook timed out".to_owned());
         }
         let uid = crate::request::uid::generate();
         let mut request = subject.request.clone();
@@ -184,9 +184,13 @@ impl Webhook {
         };
         match (health.failing, error) {
             (false, Some(error)) => {
-                tracing::warn!(webhook = self.name, error, "a webhook does not answer");
+                tracing::warn!(
+                    webhook = self.name,
+                    error,
+                    "failed to call admission webhook"
+                );
             }
-            (true, None) => tracing::info!(webhook = self.name, "a webhook answers again"),
+            (true, None) => tracing::info!(webhook = self.name, "admission webhook recovered"),
             _ => {}
         }
         health.failing = error.is_some();
@@ -204,7 +208,11 @@ impl Webhook {
                 self.name
             ))),
             false => {
-                tracing::debug!(webhook = self.name, error, "passed without an answer");
+                tracing::debug!(
+                    webhook = self.name,
+                    error,
+                    "admitted the request although the webhook call failed"
+                );
                 Ok(())
             }
         }

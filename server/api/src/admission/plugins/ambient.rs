@@ -153,7 +153,7 @@ fn candidate<'a>(namespace: &'a str, pod: &'a Value) -> Candidate<'a> {
 fn invalid_label_warning(path: &str, object: &Value) -> Option<String> {
     let value = meta::label(object, LABEL).filter(|it| ![AMBIENT, NONE].contains(it))?;
     Some(format!(
-        "{path}metadata.labels[{LABEL}]: {value:?} has no effect; it is {AMBIENT:?} or {NONE:?}"
+        "{path}metadata.labels[{LABEL}]: {value:?} has no effect; valid values are {AMBIENT:?} and {NONE:?}"
     ))
 }
 
@@ -163,8 +163,8 @@ fn waypoint_warnings(path: &str, object: &Value) -> impl Iterator<Item = String>
         .filter(|it| meta::label(object, it).is_some());
     present.map(move |label| {
         format!(
-            "{path}metadata.labels[{label}]: has no effect; there are no waypoints, the node's proxy itself applies \
-             routes and HTTP policies"
+            "{path}metadata.labels[{label}]: has no effect; there are no waypoints, the node proxy applies routes \
+             and HTTP policies itself"
         )
     })
 }
@@ -185,7 +185,7 @@ fn pod_warnings(
         // Gateways and sidecars beside enrolled pods are in the mesh, as was wished.
         if !candidate.has_proxy || candidate.label == Some(AMBIENT) {
             warnings.push(format!(
-                "{LABEL}={AMBIENT}: the node's proxy does not serve this pod: {obstacle}"
+                "{LABEL}={AMBIENT}: the node proxy does not serve this pod: {obstacle}"
             ));
         }
         return warnings;
@@ -193,8 +193,8 @@ fn pod_warnings(
     for name in meta::annotations(pod).into_keys() {
         if name != INJECT && SIDECAR_ANNOTATIONS.iter().any(|it| name.starts_with(it)) {
             warnings.push(format!(
-                "{path}metadata.annotations[{name}]: has no effect without a sidecar; the node's proxy takes all of \
-                 the pod's TCP, and has no settings or files of the pod's"
+                "{path}metadata.annotations[{name}]: has no effect without a sidecar; the node proxy intercepts \
+                 all of the pod's TCP traffic and does not use per-pod settings or files"
             ));
         }
     }
@@ -202,7 +202,7 @@ fn pod_warnings(
     let socket = sidecar_injection::template::WORKLOAD_SOCKET;
     if volumes.any(|it| it["name"] == socket) {
         warnings.push(format!(
-            "{path}spec.volumes[{socket}]: only a sidecar serves the Workload API there"
+            "{path}spec.volumes[{socket}]: the Workload API socket requires a sidecar"
         ));
     }
     for container in containers(pod) {
@@ -212,7 +212,7 @@ fn pod_warnings(
         for port in ports.filter_map(|it| it["containerPort"].as_u64()) {
             if PROXY_PORTS.contains(&port) {
                 warnings.push(format!(
-                    "{path}spec: port {port} of container {name} is one of the node's proxy in this pod; choose another"
+                    "{path}spec: port {port} of container {name} is reserved for the node proxy; choose another port"
                 ));
             }
         }
@@ -227,11 +227,12 @@ fn namespace_warnings(namespace: &Value) -> Vec<String> {
     let label = format!("metadata.labels[{LABEL}]");
     if is_ambient(&labels) && ambient::is_excluded_namespace(name) {
         warnings.push(format!(
-            "{label}: has no effect; the mesh itself rests on {name}"
+            "{label}: has no effect; the mesh itself depends on namespace {name}"
         ));
     } else if is_ambient(&labels) && sidecar_injection::should_inject(name, &labels, &Value::Null) {
         warnings.push(format!(
-            "{label}: the namespace asks for sidecars too, and new pods get one; remove istio-injection and istio.io/rev"
+            "{label}: the namespace also enables sidecar injection, so new pods get a sidecar; remove the \
+             istio-injection and istio.io/rev labels"
         ));
     }
     warnings
@@ -252,7 +253,7 @@ fn existing_pod_warnings(store: &Store, namespace: &str) -> Result<Vec<String>, 
     }
     if found.len() > MAX_POD_WARNINGS {
         let more = found.split_off(MAX_POD_WARNINGS).len();
-        found.push(format!("and {more} more of that sort"));
+        found.push(format!("and {more} more similar warnings"));
     }
     Ok(found)
 }
@@ -285,7 +286,7 @@ fn destination_rule_warnings(store: &Store, rule: &Value) -> Result<Vec<String>,
         let namespace = Stored::new(kv).value()?;
         if is_ambient(&meta::labels(&namespace)) {
             return Ok(vec![format!(
-                "{}: only a sidecar has files; pods without one, as in namespace {}, cannot connect by this rule",
+                "{}: file paths require a sidecar; ambient pods, such as those in namespace {}, cannot connect with this rule",
                 fields.join(", "),
                 meta::name(&namespace)
             )]);

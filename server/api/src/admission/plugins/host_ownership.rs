@@ -52,7 +52,7 @@ impl BuiltinPlugin for HostClaims {
         }) {
             let wanted = claims(review.kind(), new).ok_or_else(|| {
                 let message =
-                    format!("it has more than {MAX_CLAIMS} pairs of host and gateway: split it");
+                    format!("it has more than {MAX_CLAIMS} host and gateway combinations; split it into several objects");
                 Status::forbidden(review.kind(), review.name(), &message)
             })?;
             let before = old.and_then(|it| claims(review.kind(), it));

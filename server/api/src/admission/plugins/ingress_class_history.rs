@@ -70,8 +70,8 @@ impl BuiltinPlugin for FormerIngressClasses {
         }
         if former.len() > MAX_FORMER_CLASSES.max(before.len()) {
             let message = format!(
-                "{MAX_FORMER_CLASSES} former classes are recorded already: remove those that no Ingress names from \
-                 annotation {FORMER_CLASSES_ANNOTATION} of Namespace {SETTINGS_NAMESPACE}"
+                "{MAX_FORMER_CLASSES} former classes are recorded already: remove those that no Ingress references \
+                 from annotation {FORMER_CLASSES_ANNOTATION} of Namespace {SETTINGS_NAMESPACE}"
             );
             return Err(Status::forbidden(INGRESS_CLASS, review.name(), &message));
         }

@@ -61,8 +61,7 @@ fn warnings(lookup: &Lookup<'_>, ingress: &Value) -> Result<Vec<String>, Status>
     }
     if let Some(class) = ingress_class(ingress).filter(|it| !classes.present.contains_key(*it)) {
         found.push(format!(
-            "there is no IngressClass {class:?}: until somebody defines it, the cluster's own gateway serves this \
-             Ingress"
+            "IngressClass {class:?} not found: the built-in gateway serves this Ingress until the class is created"
         ));
     }
     let unsupported = annotations.keys().map(String::as_str);
@@ -71,7 +70,7 @@ fn warnings(lookup: &Lookup<'_>, ingress: &Value) -> Result<Vec<String>, Status>
         .collect();
     if !unsupported.is_empty() {
         found.push(format!(
-            "annotations without an effect here: {}",
+            "unsupported annotations have no effect: {}",
             unsupported.join(", ")
         ));
     }
@@ -84,7 +83,7 @@ fn warnings(lookup: &Lookup<'_>, ingress: &Value) -> Result<Vec<String>, Status>
             let at = format!("spec.rules[{index}].http.paths[{number}]");
             let path = http_path["path"].as_str().unwrap_or_default();
             if let Err(error) = options.location(path, http_path["pathType"] == "Exact") {
-                found.push(format!("{at}.path: no request is for {path:?}: {error}"));
+                found.push(format!("{at}.path: {path:?} matches no request: {error}"));
             }
             lookup.check_backend(&format!("{at}.backend"), &http_path["backend"], &mut found)?;
         }
@@ -94,7 +93,7 @@ fn warnings(lookup: &Lookup<'_>, ingress: &Value) -> Result<Vec<String>, Status>
             && lookup.read(SECRET, name)?.is_none()
         {
             found.push(format!(
-                "spec.tls[{index}].secretName: there is no Secret {name:?}, whose certificate is to be shown"
+                "spec.tls[{index}].secretName: Secret {name:?} with the TLS certificate not found"
             ));
         }
     }
@@ -123,18 +122,16 @@ impl Lookup<'_> {
         backend: &Value,
         found: &mut Vec<String>,
     ) -> Result<(), Status> {
-        const OUTCOME: &str = "requests for it are answered 503";
+        const OUTCOME: &str = "requests to this backend return 503";
         if !backend["resource"].is_null() {
             found.push(format!(
-                "{at}.resource: only Services are served: {OUTCOME}"
+                "{at}.resource: only Service backends are supported: {OUTCOME}"
             ));
             return Ok(());
         }
         let (name, port) = (&backend["service"]["name"], &backend["service"]["port"]);
         let Some(service) = self.read(SERVICE, name.as_str().unwrap_or_default())? else {
-            found.push(format!(
-                "{at}.service: there is no Service {name}: {OUTCOME}"
-            ));
+            found.push(format!("{at}.service: Service {name} not found: {OUTCOME}"));
             return Ok(());
         };
         let (field, wanted) = match &port["name"] {

@@ -137,8 +137,8 @@ fn check_duplicate_hosts(lookup: &Lookup<'_>, object: &VirtualService, found: &m
                 .any(|claimed| lookup.qualify(claimed, own) == host);
             if !itself && applies_to_mesh(&other) && claims {
                 found.push(format!(
-                    "spec.hosts[{index}]: virtual service {own}/{name} defines the same host {host:?} for the mesh, \
-                     and only the older one is in force; merge them"
+                    "spec.hosts[{index}]: virtual service {own}/{name} defines the same host {host:?} for the \
+                     mesh, and only the older one takes effect; merge them"
                 ));
             }
         }

@@ -54,7 +54,11 @@ impl BuiltinPlugin for Limits {
     fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {
         for range in limit_ranges(review)? {
             let violations = limit_range::violations(review.kind(), review.object(), &range)
-                .map_err(|error| Status::internal(format!("reading what was admitted: {error}")))?;
+                .map_err(|error| {
+                    Status::internal(format!(
+                        "failed to check the object against a LimitRange: {error}"
+                    ))
+                })?;
             let message = match violations.as_slice() {
                 [] => continue,
                 [one] => one.clone(),
@@ -70,8 +74,9 @@ fn limit_ranges(review: &Review<'_>) -> Result<Vec<Range>, Status> {
     let prefix = LIMIT_RANGE.prefix(Some(review.namespace()));
     let (stored, _) = review.context().store.read_prefix(&prefix)?;
     let read = |kv| {
-        Range::read(Stored::new(kv).value()?)
-            .map_err(|error| Status::internal(format!("a stored LimitRange: {error}")))
+        Range::read(Stored::new(kv).value()?).map_err(|error| {
+            Status::internal(format!("failed to parse a stored LimitRange: {error}"))
+        })
     };
     stored.iter().map(read).collect()
 }

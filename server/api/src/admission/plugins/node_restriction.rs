@@ -63,7 +63,9 @@ impl BuiltinPlugin for NodeRestriction {
                     .old
                     .is_some_and(|old| only_updates_resize_status(&review.object, old))
             {
-                let message = format!("node {node:?} may only say how large the claim's volume is");
+                let message = format!(
+                    "node {node:?} may only update the capacity and resize status of a PersistentVolumeClaim"
+                );
                 return Err(Status::forbidden(review.kind(), &target.name, &message));
             }
             return Ok(());
@@ -91,7 +93,8 @@ impl BuiltinPlugin for NodeRestriction {
                 .old
                 .is_some_and(|old| only_removes_finalizer(&review.object, old))
         {
-            let message = format!("node {node:?} may only take its finalizer out");
+            let message =
+                format!("node {node:?} may only remove its own finalizer from a PersistentVolume");
             return Err(Status::forbidden(review.kind(), &target.name, &message));
         }
         Ok(())

@@ -65,7 +65,7 @@ fn amounts_to_json(amounts: &Amounts) -> Value {
 }
 
 fn usage_error(error: impl std::fmt::Display) -> Status {
-    Status::internal(format!("reading what a quota is about: {error}"))
+    Status::internal(format!("failed to compute quota usage: {error}"))
 }
 
 /// What is in use once the object is written, where that is more than before; or why it must not be.

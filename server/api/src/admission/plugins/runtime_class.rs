@@ -52,7 +52,7 @@ fn warn_about_template(review: &mut Review<'_>) -> Result<(), Status> {
         .is_none_or(|old| old["spec"]["template"]["spec"] != *spec);
     if is_new && let Some(message) = missing_class_error(&review.context().store, spec)? {
         review.warn(format!(
-            "its pods will be refused: spec.template.spec.runtimeClassName: {message}"
+            "pods of this template will be rejected: spec.template.spec.runtimeClassName: {message}"
         ));
     }
     Ok(())

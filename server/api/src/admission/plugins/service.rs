@@ -51,12 +51,12 @@ impl ServiceNetwork {
             match (range.is_ipv6(), range.prefix()) {
                 (false, 8..=29) | (true, ..=124) => Ok(range),
                 (false, _) => Err(invalid("the prefix length must be from 8 to 29")),
-                (true, _) => Err(invalid("the prefix length of IPv6 must be up to 124")),
+                (true, _) => Err(invalid("the IPv6 prefix length must be at most 124")),
             }
         };
         let (first, second) = (read(first)?, second.map(read).transpose()?);
         if second.is_some_and(|second| second.is_ipv6() == first.is_ipv6()) {
-            return Err(invalid("the second range must be of the other family"));
+            return Err(invalid("the two CIDRs must be of different IP families"));
         }
         Ok(ServiceNetwork {
             primary: first,
@@ -159,7 +159,7 @@ fn reserve_pool_address(review: &mut Review<'_>, key: &str, address: &str) -> Re
     let holder = store.read_value(&owner)?;
     if holder.is_some_and(|service| keys(&service).contains(key)) {
         let (namespace, name) = SERVICE.parse_key(&owner).unwrap_or_default();
-        let message = format!("{address} is the address of service {namespace}/{name}");
+        let message = format!("{address} is already allocated to service {namespace}/{name}");
         return Err(Status::conflict(SERVICE, review.name(), &message));
     }
     // A server of a release that knows no pools has deleted its Service, and left the key.

@@ -85,7 +85,7 @@ impl Lookup<'_> {
                 .find(|it| it.is_likely_target(selector, &others));
             match likely_target {
                 Some(source) => found.push(format!(
-                    "spec.selector: {message}; no Service leads to {}, which has {}",
+                    "spec.selector: {message}; no Service selects {}, which has {}",
                     source.name,
                     source.labels_for(selector)
                 )),

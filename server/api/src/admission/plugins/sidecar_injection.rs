@@ -152,12 +152,12 @@ fn validate_traffic_annotations(pod: &Value) -> Vec<FieldError> {
     check(
         &IP_RANGES,
         is_cidr,
-        "must be * or blocks of addresses such as 10.0.0.0/8, separated by commas",
+        "must be * or a comma-separated list of CIDRs such as 10.0.0.0/8",
     );
     check(
         &PORTS,
         is_port,
-        "must be * or port numbers from 1 to 65535, separated by commas",
+        "must be * or a comma-separated list of port numbers from 1 to 65535",
     );
     errors
 }

@@ -23,7 +23,7 @@ const DEFAULT_PORT: u16 = 443;
 /// The set of an issuer's keys, as he shows it.
 pub(super) async fn fetch_jwks(source: &JwksSource) -> Result<Value, String> {
     let fetched = tokio::time::timeout(TIMEOUT, discover(source));
-    let timed_out = || Err(format!("no answer within {} s", TIMEOUT.as_secs()));
+    let timed_out = || Err(format!("timed out after {} s", TIMEOUT.as_secs()));
     fetched.await.unwrap_or_else(|_| timed_out())
 }
 
@@ -34,10 +34,12 @@ async fn discover(source: &JwksSource) -> Result<Value, String> {
     let issuer = metadata["issuer"].as_str().unwrap_or_default();
     if issuer != source.issuer {
         let (wanted, url) = (&source.issuer, &source.discovery_url);
-        return Err(format!("{url} describes {issuer:?} and not {wanted:?}"));
+        return Err(format!(
+            "the discovery document at {url} has issuer {issuer:?}, expected {wanted:?}"
+        ));
     }
     let keys = metadata["jwks_uri"].as_str();
-    get(&tls, keys.ok_or("its description has no jwks_uri")?).await
+    get(&tls, keys.ok_or("the discovery document has no jwks_uri")?).await
 }
 
 async fn get(tls: &Arc<rustls::ClientConfig>, url: &str) -> Result<Value, String> {
@@ -49,7 +51,7 @@ async fn connect_and_get(tls: &Arc<rustls::ClientConfig>, url: &str) -> Result<V
     let uri: Uri = url.parse().map_err(|error| format!("{error}"))?;
     let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
     if host.is_empty() || uri.scheme_str() != Some("https") {
-        return Err("it names no host by https".to_owned());
+        return Err("the URL must use https and have a host".to_owned());
     }
     let stream = node_client::tcp(host, uri.port_u16().unwrap_or(DEFAULT_PORT)).await?;
     let sender = node_client::handshake(node_client::tls(tls, host, stream).await?).await?;
@@ -75,7 +77,7 @@ pub(super) async fn get_json(
         .map_err(|error| error.to_string())?;
     let code = response.status();
     if !code.is_success() {
-        return Err(format!("the server answered with {code}"));
+        return Err(format!("the server responded with {code}"));
     }
     let caching = response
         .headers()
@@ -88,9 +90,9 @@ pub(super) async fn get_json(
     let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES)
         .collect()
         .await
-        .map_err(|error| format!("reading the answer: {error}"))?
+        .map_err(|error| format!("failed to read the response: {error}"))?
         .to_bytes();
     let read = serde_json::from_slice(&body)
-        .map_err(|error| format!("the answer is not JSON: {error}"))?;
+        .map_err(|error| format!("the response is not valid JSON: {error}"))?;
     Ok((read, seconds.filter(|it| *it > 0).map(Duration::from_secs)))
 }

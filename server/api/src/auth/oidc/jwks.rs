@@ -59,7 +59,7 @@ impl JwksCache {
     pub fn start(source: JwksSource) -> Arc<JwksCache> {
         let (sender, cached) = watch::channel(CachedKeys::default());
         let refresh = Arc::new(Notify::new());
-        let task = tokio::spawn(follow(source.clone(), sender, refresh.clone()));
+        let task = tokio::spawn(refresh_loop(source.clone(), sender, refresh.clone()));
         Arc::new(JwksCache {
             source,
             cached,
@@ -92,13 +92,17 @@ impl JwksCache {
     }
 }
 
-async fn follow(source: JwksSource, sender: watch::Sender<CachedKeys>, refresh: Arc<Notify>) {
+async fn refresh_loop(source: JwksSource, sender: watch::Sender<CachedKeys>, refresh: Arc<Notify>) {
     let mut backoff = MIN_FETCH_INTERVAL;
     loop {
         let delay = match discovery::fetch_jwks(&source).await {
             Ok(set) => {
                 let keys = Arc::new(parse_jwks(&set, Dialect::Standard));
-                tracing::debug!(issuer = source.issuer, keys = keys.len(), "keys are known");
+                tracing::debug!(
+                    issuer = source.issuer,
+                    keys = keys.len(),
+                    "fetched the JWKS of an OIDC issuer"
+                );
                 sender.send_modify(|cached| {
                     cached.keys = keys;
                     cached.fetches += 1;
@@ -110,7 +114,7 @@ async fn follow(source: JwksSource, sender: watch::Sender<CachedKeys>, refresh: 
                 tracing::warn!(
                     issuer = source.issuer,
                     error,
-                    "an issuer's keys cannot be fetched; those that are known stay good"
+                    "failed to fetch the JWKS of an OIDC issuer; cached keys remain valid"
                 );
                 backoff = (2 * backoff).min(MAX_BACKOFF);
                 backoff

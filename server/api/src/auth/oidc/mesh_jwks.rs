@@ -49,7 +49,7 @@ impl MeshJwksClient {
                 .map_err(|error| format!("lookup {host}: {error}"))?
                 .collect();
             let mut failure = format!(
-                "{host} is on the server's own loopback or link, where no keys are fetched"
+                "{host} resolves to a loopback or link-local address, from which keys are not fetched"
             );
             for address in found {
                 if is_local_address(address.ip()) {

@@ -27,16 +27,16 @@ pub(super) fn read(text: &str) -> Option<Token> {
 pub(super) fn check(token: &Token, audiences: &[String], now: Timestamp) -> Result<(), String> {
     let mut named = token.audiences();
     if !named.any(|audience| audiences.iter().any(|it| it == audience)) {
-        return Err("it is for none of the audiences".to_owned());
+        return Err("the token matches none of the configured audiences".to_owned());
     }
     // Some have fractions of a second.
     let seconds = |claim: &str| token.claims()[claim].as_f64();
     let at = now.as_second() as f64;
     if seconds("exp").is_none_or(|expires| expires < at) {
-        return Err("it has expired".to_owned());
+        return Err("the token has expired".to_owned());
     }
     if seconds("nbf").is_some_and(|not_before| not_before > at + MAX_CLOCK_SKEW.as_secs_f64()) {
-        return Err("it is not good yet".to_owned());
+        return Err("the token is not valid yet".to_owned());
     }
     Ok(())
 }
@@ -83,7 +83,7 @@ mod tests {
         assert_eq!(check("cluster", 100), Ok(()));
         assert!(check("other", 100).unwrap_err().contains("audiences"));
         assert!(check("cluster", 101).unwrap_err().contains("expired"));
-        assert!(check("cluster", 40).unwrap_err().contains("not good yet"));
+        assert!(check("cluster", 40).unwrap_err().contains("not valid yet"));
 
         let forged = text.replacen(&encode(&claims), &encode(&json!({"iss": "https://a"})), 1);
         assert!(read(&forged).unwrap().verify(&keys).is_err());

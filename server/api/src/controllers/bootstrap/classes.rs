@@ -57,7 +57,7 @@ fn gateways() -> [Value; 2] {
         ("trireme", "Served by the cluster's ingress gateway"),
         (
             "istio",
-            "Each Gateway has proxies and an address of its own",
+            "Each Gateway gets dedicated proxies and its own address",
         ),
     ];
     classes.map(|(name, description)| {

@@ -30,7 +30,7 @@ pub(super) async fn ensure(
     let written = super::put(caller, SERVICE_CIDR, object).await;
     // Controllers wait for the first objects, and need not for one that somebody's policy or webhook holds up.
     written.or_else(|error| {
-        tracing::warn!(%error, "the first ServiceCIDR is not written; the next leader tries again");
+        tracing::warn!(%error, "failed to write the default ServiceCIDR; the next leader will retry");
         Ok(())
     })
 }

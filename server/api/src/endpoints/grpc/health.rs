@@ -38,7 +38,7 @@ impl Health for Service {
     ) -> Result<Response<HealthCheckResponse>, Status> {
         let service = request.into_inner().service;
         if !SERVICES.contains(&service.as_str()) {
-            return Err(Status::not_found(format!("no service {service:?}")));
+            return Err(Status::not_found(format!("unknown service {service:?}")));
         }
         let status = serving(&self.store).await.into();
         Ok(Response::new(HealthCheckResponse { status }))

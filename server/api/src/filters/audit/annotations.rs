@@ -12,18 +12,18 @@ const MAX_ANNOTATIONS: usize = 100;
 pub(crate) type Annotations = BTreeMap<String, String>;
 
 tokio::task_local! {
-    static NOTES: RefCell<Annotations>;
+    static ANNOTATIONS: RefCell<Annotations>;
 }
 
 /// Carries a request out, and answers also with what was noted meanwhile.
 pub(crate) async fn collect_annotations<Work: Future>(work: Work) -> (Work::Output, Annotations) {
-    let scoped = async { (work.await, NOTES.with(RefCell::take)) };
-    NOTES.scope(RefCell::default(), scoped).await
+    let scoped = async { (work.await, ANNOTATIONS.with(RefCell::take)) };
+    ANNOTATIONS.scope(RefCell::default(), scoped).await
 }
 
 /// Of writes that are no request over REST, the server's log has the notes.
 pub(crate) fn add_annotation(target: &Target, name: &str, value: &str) {
-    let recorded = NOTES.try_with(|annotations| {
+    let recorded = ANNOTATIONS.try_with(|annotations| {
         let mut annotations = annotations.borrow_mut();
         if annotations.len() < MAX_ANNOTATIONS {
             annotations.insert(name.to_owned(), value.to_owned());

@@ -13,25 +13,25 @@ const LEVEL_METRICS: [Counter<LevelReport>; 4] = [
     (
         "apiserver_flowcontrol_nominal_limit_seats",
         MetricType::Gauge,
-        "Seats that are a level's by its shares.",
+        "Nominal number of seats of a priority level, derived from its shares.",
         |it| it.nominal,
     ),
     (
         "apiserver_flowcontrol_lower_limit_seats",
         MetricType::Gauge,
-        "Seats that a level never lends.",
+        "Number of seats that a priority level never lends.",
         |it| it.lower,
     ),
     (
         "apiserver_flowcontrol_upper_limit_seats",
         MetricType::Gauge,
-        "Seats that a level has at most.",
+        "Maximum number of seats of a priority level, including borrowed ones.",
         |it| it.upper,
     ),
     (
         "apiserver_flowcontrol_current_limit_seats",
         MetricType::Gauge,
-        "Seats that a level could have now.",
+        "Number of seats currently available to a priority level.",
         |it| it.current,
     ),
 ];
@@ -40,31 +40,31 @@ const FLOW_METRICS: [Counter<FlowReport>; 5] = [
     (
         "apiserver_flowcontrol_dispatched_requests_total",
         MetricType::Counter,
-        "Requests begun.",
+        "Number of requests dispatched for execution.",
         |it| it.dispatched,
     ),
     (
         "apiserver_flowcontrol_current_inqueue_requests",
         MetricType::Gauge,
-        "Requests that wait.",
+        "Number of requests currently queued.",
         |it| it.waiting,
     ),
     (
         "apiserver_flowcontrol_current_inqueue_seats",
         MetricType::Gauge,
-        "Seats that these will take.",
+        "Number of seats needed by the requests currently queued.",
         |it| it.waiting_seats,
     ),
     (
         "apiserver_flowcontrol_current_executing_requests",
         MetricType::Gauge,
-        "Requests worked on.",
+        "Number of requests currently executing.",
         |it| it.executing,
     ),
     (
         "apiserver_flowcontrol_current_executing_seats",
         MetricType::Gauge,
-        "Seats that these take.",
+        "Number of seats occupied by the requests currently executing.",
         |it| it.executing_seats,
     ),
 ];
@@ -98,7 +98,7 @@ fn write(encoder: &mut Encoder<'_>, fairness: &Dispatcher) {
     let mut family = encoder.family(
         "apiserver_flowcontrol_rejected_requests_total",
         MetricType::Counter,
-        "Requests that did not begin.",
+        "Number of requests rejected by API Priority and Fairness.",
     );
     for flow in fairness.flows() {
         for (reason, count) in RejectReason::ALL.into_iter().zip(flow.rejected) {
@@ -110,7 +110,7 @@ fn write(encoder: &mut Encoder<'_>, fairness: &Dispatcher) {
     let mut family = encoder.family(
         "apiserver_flowcontrol_request_wait_duration_seconds",
         MetricType::Histogram,
-        "Time that requests waited.",
+        "Time that requests spent in a queue.",
     );
     for flow in fairness.flows() {
         for (execute, waited) in [("true", &flow.waited), ("false", &flow.waited_rejected)] {
@@ -121,7 +121,7 @@ fn write(encoder: &mut Encoder<'_>, fairness: &Dispatcher) {
     let mut family = encoder.family(
         "apiserver_flowcontrol_request_execution_seconds",
         MetricType::Histogram,
-        "Time that requests were worked on; of watches, until they have begun.",
+        "Execution time of requests. For watches, only initialization is measured.",
     );
     for flow in fairness.flows() {
         for (kind, executed) in [("regular", &flow.executed), ("watch", &flow.watch_setup)] {
@@ -138,7 +138,7 @@ fn write(encoder: &mut Encoder<'_>, fairness: &Dispatcher) {
     let mut family = encoder.family(
         "apiserver_flowcontrol_work_estimated_seats",
         MetricType::Histogram,
-        "Seats of a request.",
+        "Estimated number of seats per request.",
     );
     for flow in fairness.flows() {
         histogram(&mut family, &labels(flow), &flow.widths, &WIDTH_BOUNDS, 1.0);

@@ -84,7 +84,7 @@ async fn read(egress: &Egress, node: &str) -> Result<NodeSample, Status> {
     }
     let unreadable = |error: &dyn std::fmt::Display| {
         Status::internal(format!(
-            "the summary of node {node} cannot be read: {error}"
+            "failed to read the stats summary of node {node}: {error}"
         ))
     };
     let body = Limited::new(response.into_body(), MAX_SUMMARY_BYTES);
@@ -204,7 +204,10 @@ mod tests {
         assert_eq!((node.cpu_nano, node.memory_bytes), (1_000_000_000, 9));
         let pod = &used.pods["u"];
         assert_eq!(pod["a"].cpu_nano, 100_000_000);
-        assert_eq!(pod["b"].cpu_nano, 500_000_000, "since it began");
+        assert_eq!(
+            pod["b"].cpu_nano, 500_000_000,
+            "measured since the container started"
+        );
         assert_eq!(pod["b"].window, SignedDuration::from_secs(4));
     }
 

@@ -182,7 +182,7 @@ mod tests {
             "conditions": [{"type": "PodScheduled", "status": "False", "reason": "Unschedulable"}]}});
         let now = jiff::Timestamp::UNIX_EPOCH;
         let Ok(Proposal::Put { object, .. }) = assign(&target, &pod, "n1", now) else {
-            panic!("not bound")
+            panic!("the pod was not bound")
         };
         assert_eq!(object["spec"]["nodeName"], "n1");
         assert_eq!(object["status"].get("nominatedNodeName"), None);

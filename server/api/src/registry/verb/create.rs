@@ -172,7 +172,7 @@ fn conflict_error(write: &Write<'_>, generated: bool) -> Status {
     let (kind, name) = (&write.kind, &write.target.name);
     if !generated {
         return errors::unavailable(format!(
-            "{} {name:?} lost every race for what it needs",
+            "failed to create {} {name:?}: too many conflicts with concurrent writes; retry the request",
             kind.plural()
         ));
     }

@@ -146,7 +146,7 @@ impl Continue {
             .decode(text)
             .map_err(|_| bad_request("illegal base64 data"))?;
         let token: Continue = serde_json::from_slice(&bytes)
-            .map_err(|_| bad_request("not a token of this server"))?;
+            .map_err(|_| bad_request("not a token issued by this server"))?;
         if token.v != CONTINUE_VERSION {
             return Err(bad_request(&format!(
                 "server does not recognize this encoded version {:?}",

@@ -294,6 +294,8 @@ fn watch_failure(error: WatchError) -> Status {
         WatchError::Compacted { after, oldest } => {
             Status::expired(format!("too old resource version: {after} ({oldest})"))
         }
-        WatchError::Storage(message) => Status::internal(format!("reading the store: {message}")),
+        WatchError::Storage(message) => {
+            Status::internal(format!("failed to read from storage: {message}"))
+        }
     }
 }

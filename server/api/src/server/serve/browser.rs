@@ -37,7 +37,8 @@ pub(super) fn check_site<B>(request: &Request<B>) -> Result<(), Status> {
         return Ok(());
     }
     Err(Status::forbidden_path(
-        "a browser's certificate does not count for requests of other sites; enter this address yourself",
+        "client certificates are not accepted for cross-site browser requests; enter this URL in the address bar \
+         instead",
     ))
 }
 

@@ -84,7 +84,7 @@ impl Api {
 }
 
 /// Answers a request that is not gRPC.
-pub(super) async fn answer(
+pub(super) async fn handle_http(
     api: &Arc<Api>,
     pages: Option<&Dashboard>,
     certificate: Option<Identity>,

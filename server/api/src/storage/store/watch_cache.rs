@@ -36,7 +36,7 @@ pub(crate) fn spawn_watch_cache<F: WatchCache>(
 ) -> AbortOnDropHandle<()> {
     let mut loaded = cache.reload(&store);
     if let Err(error) = &loaded {
-        tracing::warn!(error, "the {} cannot be read yet", F::DESCRIPTION);
+        tracing::warn!(error, "failed to load the {}; retrying", F::DESCRIPTION);
     }
     AbortOnDropHandle::new(tokio::spawn(async move {
         loop {
@@ -44,7 +44,11 @@ pub(crate) fn spawn_watch_cache<F: WatchCache>(
                 Ok(revision) => run_watch(&store, &prefix, &mut cache, revision).await,
                 Err(error) => error,
             };
-            tracing::debug!(error = reason, "reading the {} anew", F::DESCRIPTION);
+            tracing::debug!(
+                error = reason,
+                "watch ended; reloading the {}",
+                F::DESCRIPTION
+            );
             tokio::time::sleep(RELOAD_DELAY).await;
             loaded = cache.reload(&store);
         }

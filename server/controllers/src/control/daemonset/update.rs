@@ -35,7 +35,7 @@ pub(super) fn steps<'v>(
     let mut candidates = Vec::new();
     for placement in placements {
         if !placement.should_continue_running {
-            let reason = "the node is not for it any more";
+            let reason = "the node is no longer eligible for the DaemonSet";
             let pods = placement.pods.iter().filter(|pod| !is_terminating(pod));
             steps.deleted.extend(pods.map(|pod| (*pod, reason)));
         } else if placement.pods.is_empty() {
@@ -78,7 +78,9 @@ fn cleanup_node<'v>(
             waits = true;
             plan.requeue(remaining);
         } else {
-            steps.deleted.push((pod, "it has ended, and should run"));
+            steps
+                .deleted
+                .push((pod, "the daemon pod terminated and must be replaced"));
         }
     }
     // While one is replaced with surge there is one of either template.
@@ -92,7 +94,7 @@ fn cleanup_node<'v>(
     } else {
         alive.iter().copied().skip(1).collect()
     };
-    let reason = "the node has more than one";
+    let reason = "the node has more than one daemon pod";
     steps
         .deleted
         .extend(surplus.into_iter().map(|pod| (pod, reason)));
@@ -135,7 +137,7 @@ impl Bounds {
         let min_ready_seconds = spec.min_ready_seconds.unwrap_or(0);
         let is_available = |pod: &Pod| availability(pod, min_ready_seconds, view.now()).is_ok();
         let alive = |pods: &[&'v Arc<Pod>]| pods.iter().copied().find(|pod| !is_terminating(pod));
-        let reason = "its template is not the newest";
+        let reason = "the pod uses an outdated template";
         let mut in_progress = steps.created.len();
         let mut next = Vec::new();
         for placement in placements {

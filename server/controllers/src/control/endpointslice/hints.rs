@@ -125,14 +125,14 @@ pub(super) fn set_hints(
                     kinds::SERVICE,
                     metadata,
                     "TopologyAwareHintsEnabled",
-                    "Endpoints are meant for zones, in proportion to their processors",
+                    "Topology hints are enabled: endpoints are allocated to zones in proportion to their CPU",
                 )),
                 Err(reason) if !old.is_empty() || existing.is_empty() => {
                     Some(EventRecord::warning(
                         kinds::SERVICE,
                         metadata,
                         "TopologyAwareHintsDisabled",
-                        format!("Endpoints are for all zones alike: {reason}"),
+                        format!("Topology hints are disabled: {reason}"),
                     ))
                 }
                 _ => None,
@@ -160,7 +160,7 @@ fn set_proportional_hints(
     let mut own = BTreeMap::new();
     for endpoint in ready(endpoints_by_ports) {
         let Some(zone) = endpoint.zone.clone() else {
-            return Err("an endpoint's node is in no zone".to_owned());
+            return Err("an endpoint's node has no zone label".to_owned());
         };
         own.insert(identity(endpoint), zone);
     }
@@ -192,12 +192,12 @@ fn zone_allocations(
     for (zone, cpu) in nodes {
         match zone {
             Some(zone) if *cpu > 0 => *cpus.entry(zone.clone()).or_default() += cpu,
-            _ => return Err("a node's zone or processors are not known".to_owned()),
+            _ => return Err("a node has no zone label or no allocatable CPU".to_owned()),
         }
     }
     let zones = cpus.len();
     if zones < 2 {
-        return Err("the nodes are not in several zones".to_owned());
+        return Err("the nodes are in fewer than two zones".to_owned());
     }
     if zones > count {
         return Err(format!("{count} endpoints are too few for {zones} zones"));
@@ -208,7 +208,7 @@ fn zone_allocations(
     let reserved: usize = cpus.values().map(|cpu| least(*cpu)).sum();
     let Some(spare) = count.checked_sub(reserved) else {
         return Err(format!(
-            "{count} endpoints cannot be shared between {zones} zones without overload"
+            "{count} endpoints cannot be distributed across {zones} zones without overload"
         ));
     };
     let share = |(zone, cpu): (String, i128)| {

@@ -186,7 +186,7 @@ fn calculate_for_resource(
                 percent,
                 requests: requests(context.pods, resource, container)?,
             },
-            (None, None) => return Err("no target was set".to_owned()),
+            (None, None) => return Err("the metric has no target value".to_owned()),
         };
         calculate_replicas(context, used, &groups, &desired)
     };
@@ -439,7 +439,7 @@ mod tests {
         assert_eq!(
             replicas_for(&[10, 10, 10], 0, 1, 4),
             1,
-            "unready ones are not needed"
+            "unready pods do not dampen a scale-down"
         );
     }
 }

@@ -111,7 +111,7 @@ pub(super) fn metric_values(
         (Some(source), _, _) => ("custom", &source.metric),
         (_, Some(source), _) => ("custom", &source.metric),
         (_, _, Some(source)) => ("external", &source.metric),
-        _ => return Err("nobody measures it".to_owned()),
+        _ => return Err("the metric has no pods, object or external source".to_owned()),
     };
     let cached = build_query(view.kinds(), namespace, pods, metric);
     let cached = cached.and_then(|request| view.metric_response(&request));
@@ -216,7 +216,8 @@ fn calculate_for_pods(
     let measured: PodValues = (context.custom_metric_values)(metric)?
         .into_iter()
         .collect();
-    let target_value = positive_target(target.average_value.as_ref()).ok_or("no target was set")?;
+    let target_value =
+        positive_target(target.average_value.as_ref()).ok_or("the metric has no target value")?;
     let (mut used, mut groups) = (PodValues::new(), PodGroups::default());
     for pod in context.pods {
         let name = pod.metadata.name.clone().unwrap_or_default();
@@ -268,7 +269,8 @@ fn calculate_for_value(
         };
         return Ok((within(ratio, replicas_for_ratio(ratio, ready)), current));
     }
-    let target_value = positive_target(target.average_value.as_ref()).ok_or("no target was set")?;
+    let target_value =
+        positive_target(target.average_value.as_ref()).ok_or("the metric has no target value")?;
     let pods = total as f64 / target_value as f64;
     let current = MetricValueStatus {
         average_value: Some(raw(total / i64::from(size.max(1)))),

@@ -34,7 +34,7 @@ pub(super) fn manage(
     if !surplus.is_empty() {
         for pod in surplus.into_iter().take(BURST_REPLICAS) {
             // It did not fail, so it is not to be counted.
-            let delete_reason = "its Job has too many pods".to_owned();
+            let delete_reason = "the Job has too many active pods".to_owned();
             if is_tracked(&pod.metadata) {
                 plan.push(
                     without_finalizer(NAME, delete_reason.clone(), pod, TRACKING_FINALIZER)
@@ -69,7 +69,7 @@ pub(super) fn manage(
         false => vec![None; missing],
     };
     let mut names = NameGenerator::new(view, parent, seed);
-    let reason = format!("Job {} lacks {missing} of its pods", parent.name());
+    let reason = format!("Job {} needs {missing} more pods", parent.name());
     for (number, index) in indexes.into_iter().enumerate() {
         let mut pod = parent.pod(Some(&spec.template));
         let finalizers = pod.metadata.finalizers.get_or_insert_default();

@@ -91,7 +91,9 @@ fn choose<'a>(
         Some(name) => {
             pools.retain(|pool| pool.name() == name);
             if pools.is_empty() {
-                return Err(format!("no address pool {name:?} is for it"));
+                return Err(format!(
+                    "address pool {name:?} does not exist or does not apply to this Service"
+                ));
             }
         }
         None if requested.is_empty() => {
@@ -108,14 +110,16 @@ fn choose<'a>(
         [] => {}
         [IpAddr::V4(address)] => {
             let Some(pool) = of(address.into()) else {
-                return Err(format!("no address pool that is for it has {address}"));
+                return Err(format!(
+                    "no address pool that applies to this Service contains {address}"
+                ));
             };
             return match taken.get(&IpAddr::V4(address)) {
-                Some(owner) => Err(format!("{address} is the address of {owner}")),
+                Some(owner) => Err(format!("{address} is already in use by {owner}")),
                 None => Ok((address, pool)),
             };
         }
-        _ => return Err("it can have one IPv4 address, and asks for something else".to_owned()),
+        _ => return Err("only a single IPv4 address can be requested".to_owned()),
     }
     for address in metallb::allocated_ips_typed(service) {
         if let IpAddr::V4(held) = address
@@ -128,7 +132,7 @@ fn choose<'a>(
     let before = waiting_before(view, key, service);
     let chosen = free_addresses(&pools, &taken).nth(before);
     let chosen = chosen.or_else(|| free_addresses(&pools, &taken).next());
-    chosen.ok_or_else(|| "no address is left in the pools that are for it".to_owned())
+    chosen.ok_or_else(|| "the address pools that apply to this Service are exhausted".to_owned())
 }
 
 fn free_addresses<'a, 'b>(

@@ -59,7 +59,8 @@ pub(super) fn find_conflict(view: &View, service: &Service) -> Option<String> {
     view.objects.services.iter().find_map(|(key, other)| {
         let claim = claim(view, other)?;
         let (port, protocol) = own.ports.intersection(&claim.ports).next()?;
-        (rank(&claim, other) < own_rank)
-            .then(|| format!("port {port}/{protocol} of the nodes leads to service {key}"))
+        (rank(&claim, other) < own_rank).then(|| {
+            format!("port {port}/{protocol} on the nodes is already used by service {key}")
+        })
     })
 }

@@ -124,7 +124,7 @@ pub(super) fn create_missing_claims(
             "create Claim {name} for Pod {set}-{index} in StatefulSet {set} failed error: "
         );
         writes.push(
-            Intent::new(NAME, "its pod needs it", action)
+            Intent::new(NAME, "the pod's PVC does not exist", action)
                 .with_event(parent.normal("SuccessfulCreate", message))
                 .with_failure_event(parent.warning("FailedCreate", failure)),
         );
@@ -182,7 +182,8 @@ pub(super) fn update_claim_owners(
         owners.retain(|owner| !ours.contains(&Some(&owner.uid)));
         owners.extend(desired.clone());
         if owners != existing {
-            let reason = "its set says what it goes with".to_owned();
+            let reason =
+                "the PVC's owners must match the StatefulSet's retention policy".to_owned();
             let kind = kinds::PERSISTENT_VOLUME_CLAIM;
             writes.push(set_owners(NAME, reason, kind, &claim.metadata, &owners));
         }

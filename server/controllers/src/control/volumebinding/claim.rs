@@ -91,7 +91,7 @@ fn bind_matching_volume(view: &View, claim: &Arc<PersistentVolumeClaim>, plan: &
         return match default_class(view) {
             Some(default) => plan.push(Intent::new(
                 NAME,
-                "it names no class, and this is the default",
+                "the PVC has no storage class, so the default applies",
                 patch(claim, json!({"spec": {"storageClassName": default}})),
             )),
             None => report_no_class(claim, plan),
@@ -151,7 +151,10 @@ fn bind_named_volume(view: &View, claim: &Arc<PersistentVolumeClaim>, name: &str
 fn bind(volume: &PersistentVolume, claim: &PersistentVolumeClaim, plan: &mut Plan) {
     let name = volume.metadata.name.as_deref().unwrap_or_default();
     if reserved_uid(volume).is_none() {
-        let cause = format!("claim {} gets it", ObjectKey::of(&claim.metadata));
+        let cause = format!(
+            "the PV is being bound to PVC {}",
+            ObjectKey::of(&claim.metadata)
+        );
         plan.push(Intent::new(NAME, cause, reserve(volume, claim)));
     }
     let mut binding = json!({"metadata": {"annotations": {BIND_COMPLETED: "yes"}}});
@@ -159,7 +162,7 @@ fn bind(volume: &PersistentVolume, claim: &PersistentVolumeClaim, plan: &mut Pla
         binding["metadata"]["annotations"][BOUND_BY_CONTROLLER] = "yes".into();
         binding["spec"] = json!({"volumeName": name});
     }
-    let cause = format!("volume {name} is its own");
+    let cause = format!("PV {name} is reserved for the PVC");
     plan.push(Intent::new(NAME, cause, patch(claim, binding)).in_wave(1));
 }
 
@@ -183,7 +186,7 @@ fn sync_bound_claim(view: &View, claim: &Arc<PersistentVolumeClaim>, plan: &mut 
     };
     match reserved_uid(volume) {
         None => {
-            let cause = format!("claim {} has it", ObjectKey::of(&claim.metadata));
+            let cause = format!("PVC {} is bound to the PV", ObjectKey::of(&claim.metadata));
             plan.push(Intent::new(NAME, cause, reserve(volume, claim)));
         }
         Some(uid) if claim.metadata.uid.as_deref() == Some(uid) => {
@@ -217,7 +220,7 @@ fn status(volume: &PersistentVolume, claim: &PersistentVolumeClaim, plan: &mut P
     if updated.status != claim.status {
         plan.push(Intent::new(
             NAME,
-            "it has a volume",
+            "the PVC is bound",
             Action::UpdateStatus {
                 kind: kinds::PERSISTENT_VOLUME_CLAIM.clone(),
                 object: object_value(&updated),

@@ -62,8 +62,7 @@ pub(super) fn provision(
         return report_failure(claim, name, cause, plan);
     }
     let Some(selected) = selected_node(claim) else {
-        let cause = "a directory belongs to a node, and none is selected: \
-                   the class needs volumeBindingMode WaitForFirstConsumer";
+        let cause = "local-path volumes need a selected node: set volumeBindingMode to WaitForFirstConsumer in the StorageClass";
         return report_failure(claim, name, cause, plan);
     };
     let node = view.node(selected);
@@ -71,7 +70,7 @@ pub(super) fn provision(
     let Some((node, directory)) = node.zip(directory) else {
         // The scheduler looks for another one.
         let without = json!({"metadata": {"annotations": {SELECTED_NODE: null}}});
-        let cause = format!("node {selected} is gone or keeps no volumes");
+        let cause = format!("node {selected} does not exist or has no local-path directory");
         return plan.push(Intent::new(NAME, cause, patch(claim, without)));
     };
     let parameters = class.parameters.as_ref();
@@ -88,7 +87,7 @@ pub(super) fn provision(
         Intent::new(
             NAME,
             format!(
-                "claim {} waits for it",
+                "PVC {} needs a volume",
                 crate::key::ObjectKey::of(&claim.metadata)
             ),
             Action::Create {
@@ -161,7 +160,7 @@ fn delegate_to(provisioner: &str, claim: &PersistentVolumeClaim, plan: &mut Plan
             .iter()
             .map(|name| (*name, provisioner))
             .collect();
-        let cause = format!("{provisioner} makes volumes of its class");
+        let cause = format!("the PVC's storage class uses provisioner {provisioner}");
         let marked = json!({"metadata": {"annotations": annotations}});
         plan.push(Intent::new(NAME, cause, patch(claim, marked)));
     }
@@ -191,7 +190,7 @@ pub(super) fn expand(volume: &PersistentVolume, claim: &PersistentVolumeClaim, p
     plan.push(
         Intent::new(
             NAME,
-            "its claim asks for more",
+            "the PVC requests more storage",
             Action::Patch {
                 kind: kinds::PERSISTENT_VOLUME.clone(),
                 namespace: String::new(),

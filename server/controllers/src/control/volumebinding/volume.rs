@@ -81,7 +81,7 @@ fn set_phase(
         kind: kinds::PERSISTENT_VOLUME.clone(),
         object: object_value(&updated),
     };
-    let mut intent = Intent::new(NAME, format!("it is {phase}"), action);
+    let mut intent = Intent::new(NAME, format!("the PV is {phase}"), action);
     if let Some((reason, message)) = failure {
         let kind = kinds::PERSISTENT_VOLUME;
         let event = EventRecord::warning(kind, &volume.metadata, reason, message);
@@ -111,7 +111,7 @@ fn reclaim(view: &View, volume: &PersistentVolume, plan: &mut Plan) {
     ) {
         ("Delete", Some(LOCAL_PATH)) => plan.push(Intent::new(
             NAME,
-            "its claim is gone, and its policy is to go with it",
+            "the PV is released and its reclaim policy is Delete",
             Action::Delete {
                 kind: kinds::PERSISTENT_VOLUME.clone(),
                 namespace: String::new(),
@@ -155,7 +155,7 @@ fn unbind(view: &View, volume: &PersistentVolume, plan: &mut Plan) {
         }),
         None => json!({"spec": {"claimRef": {"uid": null}}}),
     };
-    write(volume, "its claim has another volume", patch, plan);
+    write(volume, "the PVC is bound to another PV", patch, plan);
 }
 
 fn write(volume: &PersistentVolume, reason: &str, mut patch: serde_json::Value, plan: &mut Plan) {
@@ -183,7 +183,7 @@ fn finalize_if_node_deleted(view: &View, volume: &PersistentVolume, plan: &mut P
     };
     finalizers.retain(|finalizer| finalizer != LOCAL_PATH);
     let patch = json!({"metadata": {"finalizers": finalizers}});
-    write(volume, "its node is gone", patch, plan);
+    write(volume, "the PV's node no longer exists", patch, plan);
     if let Some(intent) = plan.intents.last_mut() {
         intent.absent.push(Absent {
             kind: kinds::NODE.clone(),

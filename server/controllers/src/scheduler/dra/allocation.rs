@@ -106,7 +106,7 @@ pub(in crate::scheduler) fn allocate(
         };
         intents.push(Intent::new(
             SCHEDULER_NAME,
-            "its node has to know where its extended resources come from",
+            "the node needs the pod's extended resource claim status",
             action,
         ));
         waits = true;
@@ -158,7 +158,11 @@ fn next_write(
         "FailedScheduling",
         format!("resourceclaim {:?}: ", key.name),
     );
-    let intent = Intent::new(SCHEDULER_NAME, format!("its pod goes to {node}"), action);
+    let intent = Intent::new(
+        SCHEDULER_NAME,
+        format!("a pod that uses the ResourceClaim is being scheduled to node {node}"),
+        action,
+    );
     Some(Intent {
         event,
         ..intent.with_failure_event(failure)
@@ -176,7 +180,7 @@ pub(in crate::scheduler) fn release_claims(view: &View, pod: &Pod) -> Vec<Intent
         .map(|claim| {
             Intent::new(
                 SCHEDULER_NAME,
-                "its pod finds no node",
+                "the pod that reserved the ResourceClaim is unschedulable",
                 dra::release(claim, &[uid]),
             )
         })

@@ -60,7 +60,7 @@ fn binding_deadline(claim: &ResourceClaim) -> Option<Timestamp> {
 pub(super) fn failure(claim: &ResourceClaim, now: Timestamp) -> Option<String> {
     if binding_deadline(claim).is_some_and(|end| end <= now) {
         return Some(format!(
-            "{} did not come within {BINDING_TIMEOUT:#}",
+            "timed out after {BINDING_TIMEOUT:#} waiting for {}",
             pending_condition(claim)?
         ));
     }
@@ -71,7 +71,7 @@ pub(super) fn failure(claim: &ResourceClaim, now: Timestamp) -> Option<String> {
             .flatten()
             .find(|it| is_condition_true(claim, result, it))?;
         Some(format!(
-            "device {} has the condition {condition}",
+            "device {} reported the binding failure condition {condition}",
             result.device
         ))
     })

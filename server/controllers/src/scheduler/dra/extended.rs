@@ -92,7 +92,7 @@ pub(super) fn claim(
             if end > MAX_ALLOCATION_RESULTS {
                 return Err(AllocationFailure::on_node(
                     format!("Insufficient {resource}"),
-                    format!("a claim has {MAX_ALLOCATION_RESULTS} devices at most"),
+                    format!("a claim can have at most {MAX_ALLOCATION_RESULTS} devices"),
                 ));
             }
             requests.extend((requests.len()..end).map(|number| DeviceRequest {

@@ -223,7 +223,7 @@ fn offers(slices: &[&Arc<Slice>], accounts: &mut Vec<i128>) -> Result<Vec<Device
         for set in slice.spec.shared_counters.iter().flatten() {
             for (name, counter) in &set.counters {
                 if counters.insert((&set.name, name), accounts.len()).is_some() {
-                    return Err(format!("has the counter set {} twice", set.name));
+                    return Err(format!("has a duplicate counter set {}", set.name));
                 }
                 accounts.push(amount(&counter.value).nanos());
             }
@@ -233,7 +233,7 @@ fn offers(slices: &[&Arc<Slice>], accounts: &mut Vec<i128>) -> Result<Vec<Device
     for slice in slices {
         for (index, device) in slice.devices().iter().enumerate() {
             if !names.insert(&device.name) {
-                return Err(format!("has the device {} twice", device.name));
+                return Err(format!("has a duplicate device {}", device.name));
             }
             let mut offer = DeviceEntry {
                 slice: Arc::clone(slice),
@@ -244,8 +244,9 @@ fn offers(slices: &[&Arc<Slice>], accounts: &mut Vec<i128>) -> Result<Vec<Device
             for used in device.consumes_counters.iter().flatten() {
                 for (name, counter) in &used.counters {
                     let account = counters.get(&(&used.counter_set, name));
-                    let account = account
-                        .ok_or_else(|| format!("has no counter {name} in {}", used.counter_set))?;
+                    let account = account.ok_or_else(|| {
+                        format!("has no counter {name} in counter set {}", used.counter_set)
+                    })?;
                     offer.counters.push((*account, amount(&counter.value)));
                 }
             }

@@ -45,12 +45,12 @@ impl SearchBudget {
     pub fn spend(&self, steps: u64) -> Result<(), AllocationFailure> {
         if self.began_at > MAX_STEPS_PER_PLAN {
             return Err(AllocationFailure::general(
-                "the search for devices is busy with the pods before it",
+                "device allocation is deferred because earlier pods used up the search budget",
             ));
         }
         if self.spent() > MAX_STEPS_PER_POD {
             return Err(AllocationFailure::general(
-                "the search for devices was given up: simpler selectors or fewer constraints would help",
+                "device allocation exceeded its search budget; use simpler selectors or fewer constraints",
             ));
         }
         self.of_plan
@@ -117,7 +117,7 @@ pub(super) fn find(
         true => Ok(search.picks),
         false => Err(AllocationFailure::on_node(
             CANNOT_ALLOCATE,
-            "each request has free devices, but no choice of them meets all requests, constraints and counters",
+            "each request has free devices, but no combination satisfies all requests, constraints and counters",
         )),
     }
 }
@@ -176,7 +176,7 @@ impl<'a> Search<'a> {
             problems.extend((tainted > 0).then(|| format!("{tainted} tainted")));
             problems.extend(
                 (count > MAX_ALLOCATION_RESULTS)
-                    .then(|| format!("a claim has {MAX_ALLOCATION_RESULTS} devices at most")),
+                    .then(|| format!("a claim can have at most {MAX_ALLOCATION_RESULTS} devices")),
             );
         }
         if choices.is_empty() {
@@ -267,7 +267,7 @@ impl<'a> Search<'a> {
         if self.picks.len() == MAX_PICKS {
             return Err(AllocationFailure::on_node(
                 CANNOT_ALLOCATE,
-                format!("a pod gets {MAX_PICKS} devices at most"),
+                format!("a pod can have at most {MAX_PICKS} devices"),
             ));
         }
         if self.steps > MAX_STEPS_PER_NODE {

@@ -117,17 +117,17 @@ impl<'a> AnyRoute<'a> {
         let (reason, message) = if chosen().next().is_none() {
             (
                 "NoMatchingParent",
-                "The Gateway has no listener of this name and port",
+                "The Gateway has no listener that matches this sectionName and port",
             )
         } else if allowing().next().is_none() {
             (
                 "NotAllowedByListeners",
-                "No listener's allowedRoutes has this kind and namespace",
+                "No listener's allowedRoutes permits this route kind and namespace",
             )
         } else if allowing().all(|it| self.hosts(it).is_empty()) {
             (
                 "NoMatchingListenerHostname",
-                "No listener is for any of these hostnames",
+                "No listener matches any of the route's hostnames",
             )
         } else {
             return None;
@@ -157,7 +157,7 @@ impl<'a> AnyRoute<'a> {
         if !named.is("", "Service") {
             return Err((
                 "InvalidKind",
-                format!("{} {} is no Service", named.kind, named.name),
+                format!("{} {} is not a Service", named.kind, named.name),
             ));
         }
         let key = resolve_reference(view, self.kind.kind(), self.object.namespace(), named)?;
@@ -166,7 +166,7 @@ impl<'a> AnyRoute<'a> {
         let Some(service) = service.filter(|it| it.port(number).is_some()) else {
             return Err((
                 "BackendNotFound",
-                format!("There is no Service {key} with the port {number}"),
+                format!("Service {key} does not exist or has no port {number}"),
             ));
         };
         Ok(Destination {

@@ -90,14 +90,14 @@ pub fn readiness_error(view: &View, gateway: &ManagedGateway<'_>) -> Option<Cond
         return Some((
             "NoResources",
             format!(
-                "There is a {} {key} already, which is not this Gateway's",
+                "{} {key} already exists and is not owned by this Gateway",
                 kind.kind()
             ),
         ));
     }
     let deployment = part(view, gateway, kinds::DEPLOYMENT).and_then(Option::as_ref);
     let ready = deployment.and_then(|it| it["status"]["readyReplicas"].as_u64());
-    (ready.unwrap_or(0) == 0).then(|| ("Pending", format!("No pod of Deployment {key} is ready")))
+    (ready.unwrap_or(0) == 0).then(|| ("Pending", format!("Deployment {key} has no ready pods")))
 }
 
 fn desired_object(gateway: &ManagedGateway<'_>, kind: &Kind, ports: &BTreeSet<u32>) -> Value {

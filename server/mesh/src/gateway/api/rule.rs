@@ -34,7 +34,7 @@ pub fn unsupported_filter(rule: &Rule) -> Option<String> {
     let mut of_backends = rule.backend_refs.iter().flat_map(|it| &it.filters);
     if let Some(filter) = of_backends.find(|it| !it.r#type.ends_with("HeaderModifier")) {
         return Some(format!(
-            "a backend's filters change headers alone: {} is for a whole rule",
+            "backend filters can only modify headers; {} must be set on the rule",
             filter.r#type
         ));
     }
@@ -42,7 +42,7 @@ pub fn unsupported_filter(rule: &Rule) -> Option<String> {
         .filters
         .iter()
         .find_map(|it| it.extension_ref.as_ref())?;
-    Some(format!("there are no filters of the kind {}", named.kind))
+    Some(format!("filters of kind {} are not supported", named.kind))
 }
 
 /// One for each match of each rule, in their order.

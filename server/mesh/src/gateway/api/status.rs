@@ -49,20 +49,23 @@ pub fn intents(mesh: &Mesh, now: Timestamp) -> Vec<Intent> {
             },
             kind: EventKind::Warning,
             reason: "FailedDeploy",
-            message: "Its proxies cannot be made".to_owned(),
+            message: "Failed to deploy the Gateway's proxies".to_owned(),
         };
         intents.extend(
             deployment::actions(view, &gateway)
                 .into_iter()
                 .map(|action| Intent {
                     failure_event: Some(failure.clone()),
-                    ..intent(format!("Gateway {key} has proxies of its own"), action)
+                    ..intent(
+                        format!("deploy dedicated proxies for Gateway {key}"),
+                        action,
+                    )
                 }),
         );
     }
     intents.extend(
         deployment::unused_object_deletions(view)
-            .map(|it| intent("its Gateway is served otherwise".to_owned(), it)),
+            .map(|it| intent("the owning Gateway uses other proxies".to_owned(), it)),
     );
     intents.extend(AnyRoute::all(view).filter_map(|it| route_status(mesh, it, now)));
     intents
@@ -104,7 +107,7 @@ fn true_unless(name: &'static str, error: Option<ConditionError>) -> Condition {
     (
         name,
         error.is_none(),
-        error.unwrap_or((name, "Nothing is wrong".to_owned())),
+        error.unwrap_or((name, "No problems found".to_owned())),
     )
 }
 
@@ -157,7 +160,7 @@ impl<S: Default> Writer<'_, S> {
         }
         let metadata = &self.object.metadata;
         let key = ObjectKey::of(metadata);
-        let reason = format!("say what has become of {} {key}", kind.kind());
+        let reason = format!("update the status of {} {key}", kind.kind());
         let action = Action::Patch {
             kind: kind.clone(),
             namespace: key.namespace,
@@ -174,7 +177,7 @@ fn class_status(object: &GatewayClass, now: Timestamp) -> Option<Intent> {
     let error = object.spec.parameters_ref.as_ref().map(|_| {
         (
             "InvalidParameters",
-            "This controller has no parameters".to_owned(),
+            "This controller does not support parametersRef".to_owned(),
         )
     });
     let conditions = writer.conditions(Some(writer.before()), vec![true_unless("Accepted", error)]);
@@ -217,7 +220,10 @@ fn gateway_status(view: &View, gateway: &ManagedGateway<'_>, now: Timestamp) -> 
     }
     let mut accepted = true_unless("Accepted", gateway.error.clone());
     if gateway.error.is_none() && !invalid.is_empty() {
-        let message = format!("These listeners are not served: {}", invalid.join(", "));
+        let message = format!(
+            "These listeners are invalid and are not served: {}",
+            invalid.join(", ")
+        );
         accepted = (
             "Accepted",
             invalid.len() < listeners.len(),
@@ -262,7 +268,7 @@ fn programming_error(
     } else if gateway.selector(view).is_none() {
         Some((
             "AddressNotUsable",
-            format!("There is no Service {service} with a selector"),
+            format!("Service {service} does not exist or has no selector"),
         ))
     } else if let Some(missing) =
         deployment::requested_addresses(gateway.object).find(|it| !addresses.contains(it))
@@ -270,13 +276,14 @@ fn programming_error(
         Some((
             "AddressNotUsable",
             format!(
-                "Service {service} has not got {missing}: it gets one address, of an IPAddressPool"
+                "Service {service} was not assigned {missing}; it gets a single address, which must belong to an \
+                 IPAddressPool"
             ),
         ))
     } else {
         let message = format!(
-            "Service {service} has no address; its events say why. Without an IPAddressPool, ports 80 and 443 are \
-             the ingress gateway's, which serves the class trireme"
+            "Service {service} has no address; check its events. Without an IPAddressPool, ports 80 and 443 belong \
+             to the ingress gateway, which serves GatewayClass trireme"
         );
         addresses
             .is_empty()
@@ -295,7 +302,7 @@ fn listener_conditions(
     let is_displaced = is_open == Some(false) && certificate.is_none() && gateway.error.is_none();
     let rejection = gateway.listener_error(view, listener).or_else(|| {
         let message = format!(
-            "Another Gateway, or an Ingress, has this port and hostname at {}",
+            "Another Gateway or an Ingress already uses this port and hostname on {}",
             gateway.service
         );
         is_displaced.then_some(("HostnameConflict", message))
@@ -307,13 +314,16 @@ fn listener_conditions(
     let unsupported = unsupported.map(|it| {
         (
             "InvalidRouteKinds",
-            format!("{} is not served with {}", it.kind, listener.protocol),
+            format!(
+                "Route kind {} is not supported with protocol {}",
+                it.kind, listener.protocol
+            ),
         )
     });
     let closed = (is_open != Some(true)).then(|| {
         (
             "Invalid",
-            "It is closed; the other conditions say why".to_owned(),
+            "The listener is not active; see its other conditions for the cause".to_owned(),
         )
     });
     let conflict = rejection
@@ -361,7 +371,8 @@ fn not_owned(
     let hosts = &route.object.spec.hostnames;
     let is_denied = |host: &String| !owners.permits(view, route.object.namespace(), host, 0);
     (!hosts.is_empty() && hosts.iter().all(is_denied)).then(|| {
-        let message = "Its hostnames belong to other namespaces; its events name them";
+        let message =
+            "The route's hostnames belong to other namespaces; see its events for the owners";
         ("HostNotOwned", message.to_owned())
     })
 }

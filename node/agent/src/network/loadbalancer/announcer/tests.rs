@@ -124,7 +124,10 @@ fn arp_responders(client: &ArpSocket) -> BTreeSet<MacAddress> {
 fn wait_for_owner(client: &ArpSocket, node: MacAddress) -> Duration {
     let began = Instant::now();
     while arp_responders(client) != BTreeSet::from([node]) {
-        assert!(began.elapsed() < TIMEOUT, "nobody takes over");
+        assert!(
+            began.elapsed() < TIMEOUT,
+            "timed out waiting for the node to take over the address"
+        );
     }
     began.elapsed()
 }

@@ -128,7 +128,7 @@ pub(super) fn admit_ip_address(review: &mut Review<'_>) -> Result<(), Status> {
     let owner = String::from_utf8_lossy(&taken.raw);
     let (namespace, name) = SERVICE.parse_key(&owner).unwrap_or_default();
     let message = format!(
-        "it is the address of service {namespace}/{name}, and keeps its label {MANAGED_BY_LABEL}"
+        "the IP is allocated to service {namespace}/{name}, so its {MANAGED_BY_LABEL} label cannot be changed"
     );
     Err(Status::forbidden(IP_ADDRESS, review.name(), &message))
 }
@@ -144,7 +144,7 @@ pub(super) fn admit_service_cidr(review: &Review<'_>) -> Result<(), Status> {
         review.operation() == Operation::Delete || added.iter().any(|it| !own.contains(it));
     if name == DEFAULT_SERVICE_CIDR && diverges {
         let message =
-            "it shows the servers' --service-cidr; for more addresses create another ServiceCIDR";
+            "it mirrors the servers' --service-cidr; create another ServiceCIDR to add addresses";
         return Err(Status::forbidden(SERVICE_CIDR, name, message));
     }
     let is_served = |range: &&IpRange| own.iter().any(|it| it.family() == range.family());
@@ -153,7 +153,7 @@ pub(super) fn admit_service_cidr(review: &Review<'_>) -> Result<(), Status> {
     };
     let message = match range.is_ipv6() {
         true => {
-            "this cluster has no IPv6; give the servers' --service-cidr and --cluster-cidr a range of it first"
+            "this cluster has no IPv6; add an IPv6 CIDR to --service-cidr and --cluster-cidr on the servers first"
         }
         false => "this cluster has no IPv4",
     };

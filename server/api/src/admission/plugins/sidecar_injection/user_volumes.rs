@@ -24,7 +24,7 @@ pub(super) fn read(annotations: &BTreeMap<String, String>) -> Result<UserVolumes
         let text = annotations.get(annotation).map_or("", String::as_str);
         parse_named_items(text).unwrap_or_else(|| {
             let field = format!("metadata.annotations[{annotation}]");
-            let detail = "must be a JSON object from the names of volumes to what they are";
+            let detail = "must be a JSON object that maps volume names to their definitions";
             errors.push(FieldError::invalid(field, text.to_owned(), detail));
             Vec::new()
         })
@@ -85,6 +85,11 @@ mod tests {
         );
         assert_eq!(found.mounts[0]["mountPath"], "/etc/istio/tls-certs/");
         assert_eq!(read(&BTreeMap::new()), Ok(UserVolumes::default()));
-        assert_eq!(of("tls", "[{}]").expect_err("both are wrong").len(), 2);
+        assert_eq!(
+            of("tls", "[{}]")
+                .expect_err("both annotations are invalid")
+                .len(),
+            2
+        );
     }
 }

@@ -76,7 +76,7 @@ impl Graph {
             return predicate(index);
         }
         let loaded = self.load().inspect_err(|error| {
-            tracing::warn!(error, "what nodes may read is not known");
+            tracing::warn!(error, "failed to load the node authorizer graph");
         });
         *state = loaded.ok();
         state.as_ref().is_some_and(|(_, index)| predicate(index))
