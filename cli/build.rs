@@ -1,9 +1,10 @@
-//! Records the git commit, and builds the program of the built-in image statically, so that it runs in an empty root.
+//! Build script: records the git commit, and links the binary of the built-in image statically so that it runs in an
+//! empty root filesystem.
 
 use std::path::Path;
 use std::process::Command;
 
-/// Hexadecimal digits of the commit that are shown. `scripts/checkout.sh` compares as many.
+/// Number of hexadecimal digits shown of the commit hash. `scripts/checkout.sh` compares the same number.
 const COMMIT_DIGITS: usize = 12;
 
 /// Runs git on the workspace's own repository, never on one that merely contains an unpacked source tree.

@@ -1,4 +1,4 @@
-//! Compiles the wire types without protoc.
+//! Build script: generates the protobuf and gRPC types without `protoc`.
 
 use prost::Message;
 
@@ -16,7 +16,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     tonic_prost_build::configure()
         .bytes(".")
         .compile_fds(descriptors)?;
-    // Apart: the API's reflection tells of its own services alone.
+    // Compile the plugin APIs separately, so that the API's gRPC reflection only lists its own services.
     let plugins = [
         "csi/node.proto",
         "kubelet/deviceplugin.proto",

@@ -1,35 +1,35 @@
-//! The end when SIGTERM asks for it: nobody is turned away. Clients are told of it a moment after this program is, so it
-//! goes on for that moment, asks those that it answers to go, and leaves when the last of them has its answer.
+//! Graceful shutdown on SIGTERM, without dropping requests. Clients learn of the termination slightly later than this
+//! process, so it keeps serving briefly, sends `connection: close`, and exits after the last response.
 
 use std::io::Read;
 use std::os::fd::IntoRawFd;
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicUsize, Ordering};
 use std::time::Duration;
 
-// Of the C library that the standard library is linked with.
+// Provided by the C library that `std` links.
 unsafe extern "C" {
     fn signal(number: i32, handler: extern "C" fn(i32)) -> usize;
     fn write(descriptor: i32, bytes: *const u8, count: usize) -> isize;
 }
 
 const SIGTERM: i32 = 15;
-/// How long requests may still come: until the cluster has told its nodes and proxies that this pod ends.
+/// How long new requests can still arrive: the time for the pod's termination to propagate to nodes and proxies.
 const DRAIN_DELAY: Duration = Duration::from_millis(500);
-/// How often is looked whether the last answer is out. The kubelet's grace period bounds the whole.
+/// Interval between checks for in-flight requests. The kubelet's grace period bounds the total wait.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 static SIGNAL_PIPE: AtomicI32 = AtomicI32::new(-1);
 static SHUTTING_DOWN: AtomicBool = AtomicBool::new(false);
 static IN_FLIGHT: AtomicUsize = AtomicUsize::new(0);
 
-/// The first process of a container has no default action for SIGTERM: it would be ignored.
+/// SIGTERM handler. It is required because PID 1 of a container has no default action and would ignore the signal.
 extern "C" fn handle_sigterm(_number: i32) {
     let byte = 0_u8;
-    // SAFETY: write may be called in a signal handler; the descriptor stays open and the byte is there.
+    // SAFETY: `write` is async-signal-safe, the descriptor stays open, and the buffer is valid.
     let _ = unsafe { write(SIGNAL_PIPE.load(Ordering::SeqCst), &byte, 1) };
 }
 
-/// From now on SIGTERM ends the program.
+/// Installs the SIGTERM handler that shuts the process down.
 pub fn install() -> std::io::Result<()> {
     let (mut reader, writer) = std::io::pipe()?;
     SIGNAL_PIPE.store(writer.into_raw_fd(), Ordering::SeqCst);
@@ -44,17 +44,17 @@ pub fn install() -> std::io::Result<()> {
             }
             std::process::exit(0);
         })?;
-    // SAFETY: the handler calls nothing that must not be called in one.
+    // SAFETY: the handler only calls async-signal-safe functions.
     unsafe { signal(SIGTERM, handle_sigterm) };
     Ok(())
 }
 
-/// Whether clients are to be asked to go.
+/// Returns true if shutdown has started, so that connections should be closed.
 pub fn is_shutting_down() -> bool {
     SHUTTING_DOWN.load(Ordering::SeqCst)
 }
 
-/// A request that has come and whose answer is not out yet.
+/// Guard that counts a request as in flight until its response is sent.
 pub struct InFlightRequest(());
 
 impl InFlightRequest {

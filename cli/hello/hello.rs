@@ -1,14 +1,12 @@
-//! The program of the built-in image `trireme.local/hello`: a small HTTP server that says which
-//! pod, node and version answered. Standard library only, linked statically, so that it runs in an
-//! otherwise empty root.
+//! The binary of the built-in image `trireme.local/hello`: a small HTTP server that reports its pod, node and version.
+//! It uses only the standard library and is linked statically, so it runs in an otherwise empty root filesystem.
 //!
-//! Environment: `PORT` (8080), `VERSION` (v1), `POD_NAME` (the host name otherwise), `NODE_NAME`;
-//! `UPSTREAM` (`http://HOST[:PORT]`, called for every greeting), `STATUS` (200) and `DELAY_MS` (0) of
-//! the greeting.
-//! Paths: `/healthz` answers `ok`; `/status/CODE` answers with that code; `/delay/MS` answers that
-//! much later; `/headers` answers the request's headers; `/call/HOST[:PORT]/PATH` calls another
-//! service and passes its answer on; any other path answers the greeting, as JSON where `Accept` asks
-//! for `application/json`.
+//! Environment: `PORT` (8080), `VERSION` (v1), `POD_NAME` (the hostname), `NODE_NAME`, `UPSTREAM`
+//! (`http://HOST[:PORT]`, called for every greeting), and the greeting's `STATUS` (200) and `DELAY_MS` (0).
+//!
+//! Paths: `/healthz` returns `ok`; `/status/CODE` returns that status code; `/delay/MS` delays the response; `/headers`
+//! echoes the request headers; `/call/HOST[:PORT]/PATH` calls another service and forwards its response. Any other path
+//! returns the greeting, as JSON if `Accept` contains `application/json`.
 
 mod graceful_shutdown;
 mod upstream;
@@ -19,11 +17,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-/// Open connections at once; one more is closed at once. A thread each, 64 KiB of stack.
+/// Maximum number of open connections; further ones are closed immediately. Each uses a thread with a 64 KiB stack.
 const MAX_CONNECTIONS: usize = 512;
-/// The longest that a request may ask to be kept waiting.
+/// Maximum delay that a request can specify.
 const MAX_DELAY_MS: u64 = 60_000;
-/// Bytes of one request's head.
+/// Maximum size of a request line and its headers.
 const MAX_HEAD_BYTES: u64 = 16 * 1024;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -54,7 +52,7 @@ fn number<T: std::str::FromStr>(name: &str, otherwise: T) -> T {
     })
 }
 
-/// A pod knows its node only where its manifest passes it on.
+/// Placeholder for a missing name. A pod only knows its node if the manifest sets `NODE_NAME`.
 const UNKNOWN: &str = "unknown";
 
 fn main() {
@@ -104,7 +102,7 @@ fn main() {
         let spawned = std::thread::Builder::new()
             .stack_size(64 * 1024)
             .spawn(move || {
-                // A peer that goes away mid-request is not an error of ours.
+                // A client that disconnects mid-request is not a server error.
                 let _ = serve(stream, &identity);
                 count.fetch_sub(1, Ordering::SeqCst);
             });
@@ -155,7 +153,7 @@ fn serve(stream: TcpStream, identity: &Identity) -> std::io::Result<()> {
         let path = words.next().unwrap_or("/");
         close |= words.next() == Some("HTTP/1.0");
         let (status, passed, body) = respond(path, json, identity, headers);
-        // Probes would drown what people look for.
+        // Probes would flood the log.
         if path != "/healthz" {
             println!("{method} {path} {status}");
         }
@@ -184,8 +182,8 @@ fn serve(stream: TcpStream, identity: &Identity) -> std::io::Result<()> {
     }
 }
 
-/// Headers that are passed on from a caller and back: what tracing, routing and people look at, but not
-/// what one connection alone is about.
+/// Returns the headers to forward to the upstream or back to the caller. Tracing and routing headers are kept;
+/// hop-by-hop headers are dropped.
 fn forwarded_headers(headers: Vec<(String, String)>) -> Vec<(String, String)> {
     let own = [
         "host",
@@ -262,7 +260,7 @@ fn respond(path: &str, json: bool, identity: &Identity, headers: Vec<(String, St
     }
 }
 
-/// Calls another service and passes on what it says.
+/// Calls another service and returns its response.
 fn call(target: &upstream::Target, headers: Vec<(String, String)>) -> Response {
     match upstream::get(target, &forwarded_headers(headers)) {
         Ok(respond) => (

@@ -1,30 +1,30 @@
-//! Calling another service: names by a DNS question of our own (the C library, linked statically,
-//! cannot), one HTTP/1.1 request on a connection of its own.
+//! Minimal HTTP/1.1 client with one connection per request. It has its own DNS resolver, because the statically linked
+//! C library cannot resolve names.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
 use std::time::Duration;
 
-/// Bytes of an answer's head, and of its body.
+/// Size limits for a response's headers and body.
 const MAX_HEAD_BYTES: u64 = 16 * 1024;
 const MAX_BODY_BYTES: u64 = 1024 * 1024;
-/// An upstream that says nothing for this long has failed.
+/// Connect and read timeout for the upstream.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Tries of one DNS question, and how long each waits.
+/// Number of attempts per DNS query.
 const DNS_ATTEMPTS: u32 = 2;
 const DNS_TIMEOUT: Duration = Duration::from_secs(2);
 const DNS_PORT: u16 = 53;
 const TYPE_A: u16 = 1;
 const TYPE_AAAA: u16 = 28;
 
-/// What an upstream answered.
+/// An upstream's HTTP response.
 pub struct Response {
     pub status: u16,
     pub headers: Vec<(String, String)>,
     pub body: Vec<u8>,
 }
 
-/// `HOST[:PORT]/PATH`, with or without `http://`.
+/// A request target: `HOST[:PORT]/PATH`, with or without `http://`.
 pub struct Target {
     authority: String,
     host: String,
@@ -52,7 +52,7 @@ impl Target {
     }
 }
 
-/// One GET with the given headers.
+/// Sends a GET request with the given headers.
 pub fn get(target: &Target, headers: &[(String, String)]) -> io::Result<Response> {
     let address = resolve(&target.host)?;
     let stream =
@@ -119,7 +119,7 @@ pub fn get(target: &Target, headers: &[(String, String)]) -> io::Result<Response
     })
 }
 
-/// An address of the name, by `/etc/resolv.conf` and its search list.
+/// Resolves a hostname, using the nameservers and search list in `/etc/resolv.conf`.
 fn resolve(host: &str) -> io::Result<IpAddr> {
     if let Ok(address) = host.parse() {
         return Ok(address);
@@ -157,7 +157,7 @@ fn resolve(host: &str) -> io::Result<IpAddr> {
     let mut failure = io::Error::new(io::ErrorKind::NotFound, format!("no address of {host}"));
     for name in &names {
         for server in &servers {
-            // The cluster's DNS has an address of its first family.
+            // The cluster DNS address is in the primary IP family, so query that family first.
             let (first, second) = match server {
                 IpAddr::V4(_) => (TYPE_A, TYPE_AAAA),
                 IpAddr::V6(_) => (TYPE_AAAA, TYPE_A),
@@ -168,7 +168,7 @@ fn resolve(host: &str) -> io::Result<IpAddr> {
             };
             match found {
                 Ok(Some(address)) => return Ok(address),
-                // This name does not exist; no other server knows better.
+                // The name does not exist, so there is no point in trying other servers.
                 Ok(None) => break,
                 Err(error) => failure = error,
             }
@@ -177,7 +177,7 @@ fn resolve(host: &str) -> io::Result<IpAddr> {
     Err(failure)
 }
 
-/// The first address in the server's answer; none where the name has none.
+/// Sends a DNS query and returns the first address in the response, or `None` if the name has no address.
 fn query_dns(server: IpAddr, name: &str, kind: u16) -> io::Result<Option<IpAddr>> {
     let socket = UdpSocket::bind(if server.is_ipv4() {
         "0.0.0.0:0"
@@ -186,7 +186,7 @@ fn query_dns(server: IpAddr, name: &str, kind: u16) -> io::Result<Option<IpAddr>
     })?;
     socket.connect((server, DNS_PORT))?;
     socket.set_read_timeout(Some(DNS_TIMEOUT))?;
-    // The socket's own port is as hard to guess as a number would be.
+    // The ephemeral port is as hard to guess as a random query ID.
     let id = socket.local_addr()?.port().to_be_bytes();
     let mut question = vec![id[0], id[1], 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     for label in name.trim_end_matches('.').split('.') {

@@ -1,4 +1,4 @@
-//! The audit log's options, named as kube-apiserver's.
+//! Audit logging flags, with the same names as in kube-apiserver.
 
 use std::path::{Path, PathBuf};
 
@@ -9,26 +9,26 @@ use trireme_server::{AuditOptions, Rotation};
 
 #[derive(Args, Clone, Debug, Serialize, Deserialize)]
 pub struct Audit {
-    /// Note in this file who asks a server for what, and whether he may; `-` is standard output
+    /// File to write the API audit log to; `-` means standard output
     #[arg(long)]
     audit_log_path: Option<PathBuf>,
-    /// Which requests are noted, and how much of them: a Policy of audit.k8s.io/v1, read again when it changes [default: who
-    /// did what, without contents]
+    /// Path to an audit policy (audit.k8s.io/v1 Policy). Reloaded when it changes [default: log request metadata
+    /// without bodies]
     #[arg(long, requires = "audit_log_path")]
     audit_policy_file: Option<PathBuf>,
-    /// Days that files are kept which were put aside; 0 is no limit
+    /// Maximum number of days to keep rotated audit log files; 0 means no limit
     #[arg(long, default_value_t = 366)]
     audit_log_maxage: u32,
-    /// How many of them are kept; 0 is no limit
+    /// Maximum number of rotated audit log files to keep; 0 means no limit
     #[arg(long, default_value_t = 100)]
     audit_log_maxbackup: usize,
-    /// Megabytes after which a file is put aside; 0 is never
+    /// Size in megabytes at which the audit log is rotated; 0 disables rotation
     #[arg(long, default_value_t = 100)]
     audit_log_maxsize: u64,
 }
 
 impl Audit {
-    /// `None` where nothing is to be noted.
+    /// Returns the server's audit options, or `None` if auditing is disabled.
     pub fn read(self) -> Option<AuditOptions> {
         Some(AuditOptions {
             log: self.audit_log_path?,
@@ -41,7 +41,8 @@ impl Audit {
         })
     }
 
-    /// These for servers that run elsewhere than where they were given; `None` where nothing is to be noted.
+    /// Returns these flags with absolute paths, for servers with another working directory, or `None` if auditing is
+    /// disabled.
     pub fn absolute(&self) -> Result<Option<Audit>> {
         let Some(log) = &self.audit_log_path else {
             return Ok(None);
@@ -58,7 +59,7 @@ impl Audit {
         }))
     }
 
-    /// The words that give them to the server of that name. Servers of one machine each have a file.
+    /// Returns the command-line arguments for the named server. Each server on a machine gets its own log file.
     pub fn arguments(&self, server: &str) -> Vec<String> {
         let mut arguments = Vec::new();
         let mut add = |option: &str, value: String| arguments.extend([option.to_owned(), value]);

@@ -1,4 +1,4 @@
-//! `trireme backup`.
+//! `trireme backup`: saves, verifies and restores backups of the cluster state.
 
 use std::io;
 use std::net::IpAddr;
@@ -22,41 +22,41 @@ pub struct Options {
 
 #[derive(Subcommand, Debug)]
 enum Command {
-    /// Write everything that the cluster has stored into a new file: Secrets, too
+    /// Save the entire cluster state, including Secrets, to a new file
     Save {
         /// File to write; must not exist
         file: PathBuf,
-        /// Leave out the key that opens the Secrets in it, which `trireme secrets key` prints
+        /// Omit the encryption key for Secrets. Restoring then requires the key that `trireme secrets key` prints
         #[arg(long)]
         without_key: bool,
         #[command(flatten)]
         place: ClusterFlags,
     },
-    /// Read a backup from end to end, and say what it is of
+    /// Check the integrity of a backup and print its revision, origin and size
     Verify {
         /// Backup file to check
         file: PathBuf,
     },
-    /// Make the first server of a new cluster that begins with a backup's state
+    /// Restore a backup as the first server of a new cluster
     Restore {
         /// Backup file to restore
         file: PathBuf,
-        /// The new server's data directory; absent or empty
+        /// Data directory of the new server; must be empty or not exist
         #[arg(long, default_value = "/var/lib/trireme/server")]
         data: PathBuf,
-        /// Its name; the machine's host name where not given
+        /// Name of the new server [default: the hostname]
         #[arg(long)]
         name: Option<String>,
-        /// The address that other machines reach it at
+        /// IP address at which other machines reach the new server
         #[arg(long)]
         address: IpAddr,
         /// Port for the Kubernetes and gRPC APIs
         #[arg(long, default_value_t = 6443)]
         api_port: u16,
-        /// For Raft between servers
+        /// Port for Raft traffic between servers
         #[arg(long, default_value_t = 6444)]
         peer_port: u16,
-        /// A file with the key of its Secrets, where it was written without
+        /// File with the encryption key for Secrets, for a backup saved with --without-key
         #[arg(long)]
         secrets_key: Option<PathBuf>,
     },
@@ -146,10 +146,10 @@ async fn save(file: &Path, without_key: bool, place: &ClusterFlags) -> Result<()
     }
 }
 
-/// gRPC's number for what a server does not know.
+/// The gRPC status code `UNIMPLEMENTED`.
 pub const UNIMPLEMENTED: i32 = 12;
 
-/// Reads all of it, and says what it is.
+/// Reads the entire backup to verify it, and returns a description.
 fn read(file: &Path) -> Result<String> {
     let read = || -> io::Result<String> {
         let backup = Backup::open(file)?;

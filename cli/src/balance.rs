@@ -1,7 +1,8 @@
-//! `trireme balance`: one local address for all servers, as k3s's agents have it.
+//! `trireme balance`: a client-side load balancer for the API servers, like the one in k3s agents.
 //!
-//! A TCP relay that tries the servers in order, the last one used first, and leaves unhealthy ones ([`health`]). It tracks the
-//! cluster's members ([`members`]). It has no credentials and does not terminate TLS: its clients authenticate the server.
+//! This TCP relay tries the servers in order, starting with the last one used, and avoids unhealthy ones ([`health`]).
+//! It tracks the cluster's members ([`members`]). It has no credentials and does not terminate TLS: its clients
+//! authenticate the server.
 
 mod health;
 mod members;
@@ -24,22 +25,22 @@ use trireme_client::{Client, ClientConfig};
 use health::Server;
 use members::{Backend, Backends};
 
-/// A server that does not accept within this time is passed over.
+/// A server that does not accept a connection within this time is skipped.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(700);
-/// Connections at once; further ones wait to be accepted. Each holds two sockets.
+/// Maximum number of concurrent connections; further ones wait to be accepted. Each uses two sockets.
 const MAX_CONNECTIONS: usize = 2000;
-/// After a failed accept (too many open files), so that it does not spin.
+/// Delay after a failed accept (too many open files), to avoid a busy loop.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 #[derive(Args, Debug)]
 pub struct Options {
-    /// Address to listen at.
+    /// Address to listen on
     #[arg(long, default_value = "127.0.0.1:6443")]
     listen: SocketAddr,
-    /// API addresses of one or more servers; the others are discovered.
+    /// API addresses of one or more servers, comma-separated; the others are discovered
     #[arg(long, value_delimiter = ',', required = true)]
     servers: Vec<SocketAddr>,
-    /// File that keeps the discovered servers across restarts, or `none` [default: a file in ~/.local/state/trireme]
+    /// File that stores the discovered servers across restarts, or `none` [default: a file in ~/.local/state/trireme]
     #[arg(long, value_name = "FILE")]
     state_file: Option<PathBuf>,
 }
@@ -108,7 +109,8 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
     Ok(())
 }
 
-/// Ends when the server is of no use and another may be: clients then come again.
+/// Waits until `server` is unhealthy and another server is healthy. The caller then closes the connection so that the
+/// client reconnects.
 async fn wait_for_failover(servers: &watch::Receiver<Vec<Backend>>, server: &Server) {
     loop {
         server.wait_until_unhealthy().await;
@@ -125,7 +127,7 @@ async fn relay(
     preferred: &watch::Sender<Option<SocketAddr>>,
 ) {
     let (mut order, first) = (servers.borrow().clone(), *preferred.borrow());
-    // Unhealthy servers come last: they may be better than nothing.
+    // Unhealthy servers are tried last, as a fallback.
     order.sort_by_key(|Backend { server, rank }| {
         (server.is_unhealthy(), *rank, Some(server.address) != first)
     });
@@ -138,10 +140,10 @@ async fn relay(
             continue;
         };
         preferred.send_replace(Some(backend.address));
-        // Small messages both ways: latency before batching. Failing only costs latency.
+        // Messages are small in both directions, so disable Nagle's algorithm. A failure only costs latency.
         let _ = (client.set_nodelay(true), server.set_nodelay(true));
         tokio::select! {
-            // How it ended is for the two ends to know.
+            // The client and the server handle connection errors themselves.
             _ = tokio::io::copy_bidirectional(&mut client, &mut server) => {}
             () = wait_for_failover(servers, &backend) => {}
         }
@@ -205,7 +207,7 @@ mod tests {
             Ok(client)
         };
         let mut client = connect().await?;
-        // Held open, and silent.
+        // Keep the connection open without responding.
         let _silent = stopped.accept().await?;
         // The healthy server joins after the connection was made.
         let joined = backends([healthy.local_addr()?]);

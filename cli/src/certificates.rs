@@ -1,4 +1,4 @@
-//! `trireme certificates`.
+//! `trireme certificates`: lists certificates with their renewal and expiry dates.
 
 mod ca_rotation;
 
@@ -17,7 +17,7 @@ use crate::up::state::State;
 pub struct Options {
     #[command(subcommand)]
     action: Option<Action>,
-    /// Data directory of a server, of a node, or of `trireme up`
+    /// Data directory of a server, a node or `trireme up`
     #[arg(long, global = true, default_value = "/var/lib/trireme/server")]
     data: PathBuf,
     /// Output format
@@ -27,7 +27,7 @@ pub struct Options {
 
 #[derive(Subcommand, Debug)]
 enum Action {
-    /// Give the cluster another authority, on one of its servers
+    /// Rotate the cluster CA; run this on a server
     Rotate(ca_rotation::Options),
 }
 
@@ -80,7 +80,7 @@ fn certificate_rows(data: &Path) -> Result<Vec<Vec<String>>> {
         Ok(vec![
             file.display().to_string(),
             subject_common_name(&pem)?,
-            // Roots are not.
+            // Root certificates are not renewed.
             if is_root {
                 "-".to_owned()
             } else {

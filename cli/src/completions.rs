@@ -1,4 +1,4 @@
-//! What a shell and `man` know of this program.
+//! `trireme completions` and `trireme manual`: generate shell completion scripts and manual pages.
 
 use std::path::PathBuf;
 
@@ -8,14 +8,14 @@ use clap_complete::Shell;
 
 #[derive(Args, Debug)]
 pub struct Completions {
-    /// Whose
+    /// Shell to generate the script for
     #[arg(value_enum)]
     shell: Shell,
 }
 
 #[derive(Args, Debug)]
 pub struct Manual {
-    /// Where the pages go, one for each command
+    /// Directory to write the pages to, one per command
     directory: PathBuf,
 }
 

@@ -1,7 +1,8 @@
-//! `trireme dashboard`: the page at a local address, as the kubeconfig's user and by whichever server lives.
+//! `trireme dashboard`: serves the dashboard on a local port and proxies its API requests to any reachable server, as
+//! the kubeconfig's user.
 //!
-//! Every program of this machine and every site in its browsers can reach that address. So nothing is passed on without a
-//! secret, which the page takes from the printed link and shows as its token.
+//! Every local process and every website open in a local browser can reach that port. Requests are therefore only
+//! forwarded with a secret, which the page reads from the printed link and presents as its bearer token.
 
 use std::convert::Infallible;
 use std::net::Ipv4Addr;
@@ -25,11 +26,11 @@ use trireme_model::status::Status;
 
 use crate::connect::{ClusterFlags, Connection};
 
-/// A browser has six, and one for each shell.
+/// Maximum number of connections. A browser uses six, plus one per terminal.
 const MAX_CONNECTIONS: usize = 256;
-/// After it the next server is tried.
+/// Time after which the next server is tried.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// How a WebSocket carries a token.
+/// Prefix of the WebSocket subprotocol that carries a bearer token.
 const TOKEN_PROTOCOL: &str = "base64url.bearer.authorization.k8s.io.";
 
 type Body = Either<Incoming, Full<Bytes>>;
@@ -38,16 +39,16 @@ type Body = Either<Incoming, Full<Bytes>>;
 pub struct Options {
     #[command(flatten)]
     place: ClusterFlags,
-    /// On 127.0.0.1 [default: any that is free]
+    /// Port to listen on, on 127.0.0.1 [default: a free port]
     #[arg(long)]
     port: Option<u16>,
 }
 
 struct Relay {
     secret: String,
-    /// Tracks the members.
+    /// Tracks the cluster's members.
     client: trireme_client::Client,
-    /// The one that answered last.
+    /// Index of the server that last accepted a connection.
     preferred: AtomicUsize,
     connection: Connection,
 }
@@ -113,7 +114,7 @@ fn error_response(status: &Status) -> Response<Body> {
     response
 }
 
-/// In a time that does not tell where they differ.
+/// Compares two byte strings in constant time.
 fn constant_time_eq(one: &[u8], other: &[u8]) -> bool {
     let differences = one
         .iter()
@@ -123,7 +124,7 @@ fn constant_time_eq(one: &[u8], other: &[u8]) -> bool {
 }
 
 impl Relay {
-    /// Whether a request shows the secret, which it then has no more.
+    /// Returns true if the request presents the secret. Removes the secret from the headers.
     fn authenticate(&self, headers: &mut HeaderMap) -> bool {
         if let Some(presented) = headers.remove(header::AUTHORIZATION) {
             return constant_time_eq(
@@ -155,7 +156,7 @@ impl Relay {
         if !self.authenticate(request.headers_mut()) {
             return Ok(error_response(&Status::unauthorized()));
         }
-        // It names this program's site, which servers take for a stranger's.
+        // The `Origin` header names this proxy, which the servers would treat as cross-origin.
         request.headers_mut().remove(header::ORIGIN);
         let result = self.forward(request).await;
         Ok(result
@@ -182,7 +183,7 @@ impl Relay {
                 });
             }
             StatusCode::UNAUTHORIZED => credentials.invalidate(),
-            // It may be cut off from the others.
+            // The server may be partitioned from the others, so prefer the next one.
             StatusCode::SERVICE_UNAVAILABLE => _ = self.preferred.fetch_add(1, Ordering::Relaxed),
             _ => {}
         }
@@ -212,7 +213,7 @@ impl Relay {
     async fn connect(&self, address: &str) -> Result<SendRequest<Incoming>> {
         let stream = self.connection.open_http1(address).await?;
         let (sender, connection) = handshake(TokioIo::new(stream)).await?;
-        // Ends with its one response.
+        // The task exits after the single response.
         tokio::spawn(connection.with_upgrades());
         Ok(sender)
     }

@@ -1,4 +1,4 @@
-//! `trireme recover`.
+//! Disaster recovery (`trireme recover`): forces a new single-member cluster after a permanent loss of quorum.
 
 use std::path::PathBuf;
 
@@ -8,10 +8,11 @@ use trireme_server::{recover, survivor};
 
 #[derive(Args, Debug)]
 pub struct Options {
-    /// The data directory of a server that is stopped
+    /// Data directory of a stopped server
     #[arg(long, default_value = "/var/lib/trireme/server")]
     data: PathBuf,
-    /// Do it: no majority of the servers will ever come back
+    /// Make this server the only member. Only use this if quorum can never be restored. Without this flag, nothing is
+    /// changed
     #[arg(long, alias = "others-are-lost")]
     force_new_cluster: bool,
     /// Use the store even if its write-ahead log is damaged, discarding all writes from the damage on. Only for a cluster
@@ -20,7 +21,8 @@ pub struct Options {
     accept_data_loss: bool,
 }
 
-/// Without its flag it only looks, so that of several survivors the one that knows most can be chosen.
+/// Without `--force-new-cluster`, only reports the server's revision, so that the operator can choose the most
+/// up-to-date survivor.
 pub fn run(options: &Options) -> Result<()> {
     let data = options.data.display();
     let (identity, found) = match options.force_new_cluster {

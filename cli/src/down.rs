@@ -1,4 +1,4 @@
-//! `trireme down`: ends what `trireme up` started and removes exactly that.
+//! `trireme down`: stops the cluster that `trireme up` started and removes only what it created.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -13,16 +13,17 @@ use crate::up::process::ProcessId;
 use crate::up::record;
 use crate::up::state::{State, lock};
 
-/// Servers hand their leadership over and close their store; nodes leave their containers to us.
+/// Grace period for servers to transfer leadership and close their store. Nodes exit without stopping their containers,
+/// which this command removes.
 const GRACE_PERIOD: Duration = Duration::from_secs(3);
-/// Mounts may lie on mounts; each pass removes a layer.
+/// Mounts can be stacked; each pass removes one layer.
 const UNMOUNT_PASSES: usize = 10;
-/// Where this program keeps what it is not told to keep elsewhere.
+/// Parent of the default data directories.
 const HOME: &str = "/var/lib/trireme";
 
 #[derive(Args, Debug)]
 pub struct Options {
-    /// The directory that `trireme up` was given
+    /// Data directory that was passed to `trireme up`
     #[arg(long, default_value = "/var/lib/trireme/up")]
     data: PathBuf,
 }
@@ -57,12 +58,12 @@ pub fn run(options: Options) -> Result<()> {
     Ok(())
 }
 
-/// The cluster of this directory, also when its files are gone.
+/// Returns the state of the cluster in `data`. Falls back to the host-wide record if its files were deleted.
 fn load_state(data: &Path) -> Result<Option<State>> {
     Ok(State::load(data)?.or_else(|| record::of(data)))
 }
 
-/// The directory without links on the way to it, as `up` wrote it down, though it may be gone.
+/// Resolves symlinks in `data` to get the path that `up` recorded, even if the directory was deleted.
 fn real_path(data: &Path) -> Result<PathBuf> {
     let absolute = std::path::absolute(data)
         .with_context(|| format!("failed to resolve {}", data.display()))?;
@@ -74,12 +75,12 @@ fn real_path(data: &Path) -> Result<PathBuf> {
     Ok(absolute)
 }
 
-/// Ends and removes the cluster in `data`. Can be run again after it was interrupted.
+/// Stops and removes the cluster in `data`. Can be run again after an interruption.
 pub fn remove(data: &Path) -> Result<()> {
     let Some(state) = load_state(data)? else {
         return Ok(());
     };
-    // A copy of a cluster's directory names the original's processes, network and paths.
+    // A copy of a cluster's directory refers to the original's processes, network and paths.
     let is_copy = is_copy(&state, data);
     if !is_copy {
         let processes = state.machines.iter().filter_map(|machine| machine.process);
@@ -111,18 +112,18 @@ pub fn remove(data: &Path) -> Result<()> {
     for file in ["kubeconfig", "up.json"] {
         remove_file(&data.join(file))?;
     }
-    // Last: with it goes the number, which a new cluster may take at once.
+    // Remove the record last: that releases the cluster number, which a new cluster can take immediately.
     if owns_network {
         record::remove(&state);
     }
-    // Files that are not ours stay, and then so does the directory.
+    // Unrelated files are kept, and then so is the directory.
     let _ = std::fs::remove_dir(data);
-    // `up` makes it; a server or another cluster may have its own in there.
+    // `up` creates this directory, but a server or another cluster may also use it.
     let _ = std::fs::remove_dir(HOME);
     Ok(())
 }
 
-/// Returns whether `state` describes a cluster that still exists in another directory than `data`.
+/// Returns true if `state` describes a cluster that still exists in a directory other than `data`.
 fn is_copy(state: &State, data: &Path) -> bool {
     let file = |directory: &Path| {
         let metadata = std::fs::metadata(directory).ok()?;
@@ -132,8 +133,8 @@ fn is_copy(state: &State, data: &Path) -> bool {
     home.is_some_and(|home| home.join("up.json").exists() && file(home) != file(data))
 }
 
-/// Checks that a new cluster in `data` takes over no foreign files, which `down` would later delete. Returns whether
-/// the directory has the state of earlier servers or nodes.
+/// Checks that a new cluster in `data` would not take over unrelated files, which `down` would later delete. Returns
+/// true if the directory contains the state of earlier servers or nodes.
 pub fn check_new_cluster(data: &Path) -> Result<bool> {
     let mut has_state = false;
     let mut foreign = None;
@@ -146,7 +147,7 @@ pub fn check_new_cluster(data: &Path) -> Result<bool> {
         if number.is_none_or(|number| number.parse::<u8>().is_err()) {
             continue;
         }
-        // A disk that was mounted for the machine is not quite empty.
+        // A disk that was mounted for the machine contains `lost+found`.
         let is_unused = std::fs::read_dir(&path)
             .is_ok_and(|files| files.flatten().all(|it| it.file_name() == "lost+found"));
         if ["server.json", "node.json"]
@@ -169,12 +170,12 @@ pub fn check_new_cluster(data: &Path) -> Result<bool> {
     Ok(has_state)
 }
 
-/// What runs inside of the machines, with its cgroups.
+/// Kills all processes inside the machines and removes their cgroups.
 fn stop_machines(state: &State) -> Result<()> {
     for node in state.nodes() {
         trireme_container::Cgroup::new(cgroup_root(state, &node.name)).kill();
     }
-    // Shims, and whatever else was left running inside a machine.
+    // Kill shims and any other processes left in a machine.
     for machine in &state.machines {
         terminate_all(processes_in_namespace(&machine.namespace));
     }
@@ -186,15 +187,15 @@ fn stop_machines(state: &State) -> Result<()> {
     Ok(())
 }
 
-/// Parent of the cgroups of every node of this program.
+/// Parent cgroup of all Trireme nodes.
 const CGROUP_PARENT: &str = "/trireme";
 
-/// Of one machine: part of the cluster's id, so that two clusters on one machine do not meet.
+/// Returns the root cgroup of a node. It includes the cluster ID, so that clusters on the same host do not collide.
 pub fn cgroup_root(state: &State, node: &str) -> String {
     format!("{CGROUP_PARENT}/{}-{node}", state.id)
 }
 
-/// The parent in every hierarchy, unless another cluster's nodes are in it.
+/// Removes the parent cgroup from every hierarchy, unless another cluster's nodes still use it.
 pub fn remove_empty_parents() {
     let Ok(hierarchies) = std::fs::read_dir("/sys/fs/cgroup") else {
         return;
@@ -207,7 +208,7 @@ pub fn remove_empty_parents() {
     }
 }
 
-/// All at once: politely, then not.
+/// Sends SIGTERM to all processes, then kills those that outlive the grace period.
 fn terminate_all(processes: Vec<ProcessId>) {
     for process in &processes {
         process.signal(nix::sys::signal::Signal::SIGTERM);
@@ -217,7 +218,7 @@ fn terminate_all(processes: Vec<ProcessId>) {
     }
 }
 
-/// Processes whose network namespace is the one mounted at `namespace`.
+/// Returns the processes in the network namespace that is mounted at `namespace`.
 fn processes_in_namespace(namespace: &Path) -> Vec<ProcessId> {
     if !trireme_network::namespace::exists(namespace) {
         return Vec::new();
@@ -239,7 +240,7 @@ fn processes_in_namespace(namespace: &Path) -> Vec<ProcessId> {
         .collect()
 }
 
-/// Unmounts everything at and below `directory`, the newest first.
+/// Unmounts everything at and below `directory`, newest first.
 pub fn unmount(directory: &Path) -> Result<()> {
     for _ in 0..UNMOUNT_PASSES {
         let points = mounts_in(directory)?;
@@ -247,7 +248,7 @@ pub fn unmount(directory: &Path) -> Result<()> {
             return Ok(());
         }
         for point in points.iter().rev() {
-            // Gone with its parent already, or to be seen again in the next pass.
+            // On failure, the mount was either detached with its parent or is retried in the next pass.
             let _ = umount2(point.as_path(), MntFlags::MNT_DETACH);
         }
     }

@@ -1,4 +1,4 @@
-//! `trireme explain`: why something is as it is.
+//! `trireme explain`: explains scheduling and mesh routing decisions.
 
 mod cluster;
 mod manifests;
@@ -20,17 +20,17 @@ use crate::output::Format;
 pub struct Options {
     #[command(flatten)]
     place: ClusterFlags,
-    /// Why a pod is where it is, or why it waits
+    /// Pod to explain: why it was scheduled to its node, or why it is pending
     #[arg(
         value_name = "pod/NAME",
         required_unless_present = "what_if",
         conflicts_with = "what_if"
     )]
     subject: Option<String>,
-    /// The pod's namespace, or that of manifests that name none [default: the context's]
+    /// Namespace of the pod, or of manifests that specify none [default: the context's namespace]
     #[arg(long, short)]
     namespace: Option<String>,
-    /// Where the pods of these manifests would go, without making any; - is standard input
+    /// Show where the pods in these manifests would be scheduled, without creating them; `-` means standard input
     #[arg(long, value_name = "FILE")]
     what_if: Option<PathBuf>,
     /// Output format
@@ -42,7 +42,7 @@ pub struct Options {
 
 #[derive(Subcommand, Debug)]
 enum Command {
-    /// Walk through what a request of a workload would meet, and name the objects that decide it
+    /// Trace a workload's request through the mesh and show the objects that determine each step
     Route(route::Route),
 }
 
@@ -54,7 +54,7 @@ pub async fn run(options: Options) -> Result<()> {
         return route::run(&connection, route).await;
     }
     if let Some(file) = &options.what_if {
-        // What is wrong with the file is said before anybody is asked.
+        // Report errors in the file before contacting the cluster.
         let manifests = manifests::read(file, namespace)?;
         return what_if::run(&connection.client()?, manifests, namespace, output).await;
     }

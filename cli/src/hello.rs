@@ -1,4 +1,4 @@
-//! The built-in image `trireme.local/hello`: one static program in an otherwise empty root.
+//! The built-in image `trireme.local/hello`: one static binary in an otherwise empty root filesystem.
 
 use anyhow::Result;
 use serde_json::json;
@@ -7,7 +7,7 @@ use trireme_node::BuiltinImage;
 pub const REFERENCE: &str = "trireme.local/hello:latest";
 const PROGRAM: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/hello"));
 
-/// The image as the node agent takes it.
+/// Returns the image in the format that the node agent imports.
 pub fn image() -> Result<BuiltinImage> {
     let layer = layer()?;
     let config = json!({
@@ -29,7 +29,7 @@ pub fn image() -> Result<BuiltinImage> {
     })
 }
 
-/// A tar archive (ustar) of one file; the same bytes always, so that the layer's digest is stable.
+/// Returns a ustar archive with the binary. The output is deterministic, so the layer's digest is stable.
 fn layer() -> Result<Vec<u8>> {
     let mut archive = tar::Builder::new(Vec::new());
     let mut header = tar::Header::new_ustar();

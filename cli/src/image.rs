@@ -1,4 +1,5 @@
-//! `trireme image`: images made, fetched and given away, and put where this machine's nodes find them.
+//! `trireme image`: builds, pulls, pushes, imports and exports images, and makes them available to this machine's
+//! nodes.
 
 mod build;
 mod build_network;
@@ -30,51 +31,51 @@ pub struct Options {
 
 #[derive(Subcommand, Debug)]
 enum Command {
-    /// Make an image of a folder as its Dockerfile says
+    /// Build an image from a Dockerfile
     Build(build::Options),
-    /// Give images to the registries that their names say
+    /// Push images to their registries
     Push {
         /// Image names, as NAME[:TAG]
         #[arg(required = true, value_name = "NAME")]
         names: Vec<String>,
     },
-    /// Fetch images from their registries
+    /// Pull images from their registries
     Pull {
         /// Image names, as NAME[:TAG]
         #[arg(required = true, value_name = "NAME")]
         names: Vec<String>,
     },
-    /// Take images out of an archive of `docker save`, or one with an OCI layout
+    /// Import images from a `docker save` or OCI layout archive
     Import {
-        /// `-` is the standard input
+        /// Archive to import; `-` means standard input
         file: PathBuf,
-        /// Name for the one image of an archive that names none
+        /// Name for the image, if the archive contains a single unnamed image
         #[arg(long)]
         name: Option<String>,
     },
-    /// Write images into an archive that `docker load` and others take
+    /// Export images to an archive that is compatible with `docker load`
     Export {
         /// Image names, as NAME[:TAG]
         #[arg(required = true, value_name = "NAME")]
         names: Vec<String>,
-        /// Where to; the standard output where not given
+        /// File to write [default: standard output]
         #[arg(short, long, value_name = "FILE")]
         output: Option<PathBuf>,
     },
-    /// Show the images of this machine and its nodes
+    /// List the images on this machine and its nodes
     List(list::Options),
-    /// Forget images; `prune` frees their room
+    /// Remove images; run `prune` afterwards to free their disk space
     Rm {
         /// Image names, as NAME[:TAG]
         #[arg(required = true, value_name = "NAME")]
         names: Vec<String>,
-        /// Also those that containers use
+        /// Remove images even if containers use them
         #[arg(long, short)]
         force: bool,
     },
-    /// Free what no image needs any more: layers, and what builds would find again
+    /// Delete unused layers and the build cache
     Prune {
-        /// Forget all images before that no container uses
+        /// First remove all images that no container uses
         #[arg(long, short)]
         all: bool,
     },
@@ -127,7 +128,7 @@ async fn execute(command: Command, stores: &LocalStores) -> Result<()> {
         }
         Command::Export { names, output } => {
             let store = stores.store.clone();
-            // Who reads may be slow, and signals are heard meanwhile.
+            // The reader may be slow, so write on a blocking thread to keep handling signals.
             let work = move || export(&store, &names, output.as_deref());
             tokio::task::spawn_blocking(work).await?
         }
@@ -137,7 +138,7 @@ async fn execute(command: Command, stores: &LocalStores) -> Result<()> {
     }
 }
 
-/// What an image is called, how large it is, and who can run it.
+/// Prints an image's names, ID and size, and the nodes that can run it.
 fn print_image(stores: &LocalStores, image: &Image) {
     for name in image.references.iter().filter(|name| !name.contains('@')) {
         println!(
@@ -159,7 +160,7 @@ fn export(store: &ImageStore, names: &[String], output: Option<&Path>) -> Result
         return Ok(store.export(names, output)?);
     };
     let written = match path.metadata() {
-        // A pipe or a device takes what comes, and stays what it is.
+        // Write to a pipe or device directly instead of replacing it.
         Ok(found) if !found.is_file() => File::options()
             .write(true)
             .open(path)

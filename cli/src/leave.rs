@@ -16,7 +16,7 @@ use crate::up::state::lock;
 
 /// Identifies a node's data directory. Deleted last, so that an interrupted run can be repeated.
 const IDENTITY: &str = "node.json";
-/// Directories of the agent's state.
+/// Directories that contain the agent's state.
 const STATE_DIRECTORIES: [&str; 9] = [
     "device-plugins",
     "images",
@@ -28,7 +28,7 @@ const STATE_DIRECTORIES: [&str; 9] = [
     "runtime",
     "volume-records",
 ];
-/// Files of the agent's state.
+/// Files that contain the agent's state.
 const STATE_FILES: [&str; 7] = [
     "apparmor.profile",
     "device-drivers.json",
@@ -39,18 +39,19 @@ const STATE_FILES: [&str; 7] = [
     "tls/node-key.pem",
 ];
 const VOLUMES: &str = "volumes";
-/// How the directories of provisioned volumes are named.
+/// Name prefix of the directories of provisioned volumes.
 const VOLUME_PREFIX: &str = "pvc-";
 
 #[derive(Args, Debug)]
 pub struct Options {
-    /// Where the node kept pods, images and credentials
+    /// Data directory of the node
     #[arg(long, default_value = "/var/lib/trireme/node")]
     data: PathBuf,
-    /// What `trireme node` was given
+    /// The --cgroup-root that was passed to `trireme node` [default: /trireme/NAME]
     #[arg(long)]
     cgroup_root: Option<String>,
-    /// Also delete the data of local volumes in the data directory. This cannot be undone. Works after the node has left, too
+    /// Also delete the data of local volumes in the data directory. This cannot be undone. Can also be run after the
+    /// node has left
     #[arg(long)]
     delete_volumes: bool,
 }
@@ -135,7 +136,7 @@ fn remove_state(data: &Path) -> Result<()> {
         unmount(&data.join(directory))?;
         remove_tree(&data.join(directory))?;
     }
-    // A driver may store volume data next to its socket.
+    // A CSI driver may store volume data next to its socket.
     for driver in entries(&plugins)? {
         for file in entries(&driver)?.iter().chain([&driver]) {
             if file.symlink_metadata()?.file_type().is_socket() {

@@ -1,6 +1,6 @@
 //! `trireme`: server, node agent and the operator's commands in one binary.
 
-/// Standard output may be closed, as by `| head`: what was begun goes on.
+/// Replaces `print!` so that a command continues if stdout is closed, for example by `| head`.
 macro_rules! print {
     ($($words:tt)*) => {{
         use std::io::Write as _;
@@ -51,7 +51,7 @@ use anyhow::Result;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use tokio_util::sync::CancellationToken;
 
-/// A highly available Kubernetes-compatible cluster in one program.
+/// A highly available, Kubernetes-compatible cluster in a single binary.
 #[derive(Parser, Debug)]
 #[command(name = "trireme", version = version::display(), about, propagate_version = true)]
 struct Arguments {
@@ -61,43 +61,43 @@ struct Arguments {
 
 #[derive(Subcommand, Debug)]
 enum Command {
-    /// Run a server: API, replicated state, scheduler and controllers
+    /// Run a server: API server, replicated store, scheduler and controllers
     Server(server::Options),
-    /// Run a node agent: containers, network, volumes
+    /// Run a node agent: containers, pod networking and volumes
     Node(node::Options),
     /// Remove a node's containers, network and state from this machine; volume data is kept
     Leave(leave::Options),
-    /// Run a cluster of several machines on this one
+    /// Run a multi-node cluster on this machine
     Up(up::Options),
-    /// End a cluster of `trireme up` and remove every trace of it
+    /// Stop a cluster of `trireme up` and delete all its data
     Down(down::Options),
-    /// Show servers, nodes and workloads
+    /// Show the status of servers, nodes and workloads
     Status(status::Options),
-    /// Show the cluster and its traffic in a browser
+    /// Serve a web dashboard of the cluster and its traffic
     Dashboard(dashboard::Options),
-    /// Print, make, list and revoke the tokens that machines join with
+    /// Print, create, list and revoke join tokens
     Token(token::Options),
-    /// List or remove servers
+    /// List or remove servers (Raft members)
     Member(member::Options),
-    /// List a machine's certificates, and when they end; give the cluster another authority
+    /// List a machine's certificates and their expiry dates, or rotate the cluster CA
     Certificates(certificates::Options),
-    /// Show how Secrets are encrypted on the servers' disks, and give them another key
+    /// Manage encryption at rest for Secrets
     Secrets(secrets::Options),
-    /// Write, check and restore backups of everything that a cluster has stored
+    /// Save, verify and restore backups of the cluster state
     Backup(backup::Options),
-    /// Go on with one server after a majority was lost for good
+    /// Recover the cluster from one server after a permanent loss of quorum
     Recover(disaster_recovery::Options),
-    /// Show the service mesh's members and traffic, and how others join it
+    /// Inspect the service mesh's proxies and traffic, and bootstrap other xDS clients
     Mesh(mesh::Options),
-    /// Build, fetch, push and list images, and put them where this machine's nodes find them
+    /// Build, pull, push and manage images for this machine's nodes
     Image(image::Options),
-    /// Say why something is as it is
+    /// Explain a pod's scheduling or a request's route through the mesh
     Explain(explain::Options),
-    /// One local address for all servers
+    /// Run a local load balancer for the API servers
     Balance(balance::Options),
-    /// Print what a shell completes this program's words by
+    /// Print a shell completion script
     Completions(completions::Completions),
-    /// Write the manual pages
+    /// Generate the manual pages
     Manual(completions::Manual),
 }
 
@@ -107,14 +107,15 @@ fn command() -> clap::Command {
 }
 
 fn main() -> ExitCode {
-    // A container's shim, where `trireme-shim` is missing: single-threaded, without the runtime below (it forks).
+    // Fallback for when `trireme-shim` is missing. The shim forks, so it must run single-threaded, before the async
+    // runtime starts.
     let mut args = std::env::args().skip(1);
     if args.next().as_deref() == Some("shim") {
         let rest: Vec<String> = args.collect();
         let code = trireme_container::shim_main(&rest);
         return ExitCode::from(u8::try_from(code).unwrap_or(1));
     }
-    // The proxy has runtimes of its own, one a worker.
+    // The proxy creates its own runtimes, one per worker.
     let mut args = std::env::args().skip(1);
     if args.next().as_deref() == Some("proxy") {
         return trireme_proxy::main(args);
@@ -134,23 +135,23 @@ fn main() -> ExitCode {
     }
 }
 
-/// Arenas of the C library's allocator. It makes eight a core otherwise, and each keeps what it once
-/// had; few threads of ours allocate at the same time.
+/// Number of glibc malloc arenas. The default is eight per core, and each arena retains its peak memory, whereas few
+/// threads allocate concurrently here.
 const ALLOCATOR_ARENAS: i32 = 2;
-/// Larger pieces of memory go back to the system when they are freed. The C library would raise this
-/// to 32 MiB by itself, and keep holes of that size between what lives long.
+/// `M_MMAP_THRESHOLD`: larger allocations are returned to the kernel when freed. By default, glibc raises the threshold
+/// up to 32 MiB and leaves holes of that size between long-lived allocations.
 const MMAP_THRESHOLD_BYTES: i32 = 128 << 10;
-/// Free memory at the end of the heap that is kept, so that it does not shrink and grow all the time.
+/// `M_TRIM_THRESHOLD`: free memory kept at the top of the heap, so that the heap does not constantly shrink and grow.
 const TRIM_THRESHOLD_BYTES: i32 = 1 << 20;
-/// The same two for a server, where that allocator is RocksDB's alone: a write buffer takes the pieces of the one before it, whose
-/// pages are there already.
+/// The mmap and trim thresholds for a server, where only RocksDB uses glibc malloc. They let a write buffer reuse the
+/// previous buffer's blocks, whose pages are already mapped.
 const SERVER_MMAP_THRESHOLD_BYTES: i32 = 2 << 20;
 const SERVER_TRIM_THRESHOLD_BYTES: i32 = 16 << 20;
-/// More workers than this wake each other more than they work.
+/// Maximum number of runtime workers. With more, cross-thread wakeups outweigh the useful work.
 const MAX_WORKERS: usize = 4;
 
-/// Half of the cores, so that a server and its store's own threads share the machine; a worker that
-/// has to wake another for every message costs more than it brings.
+/// Returns the number of runtime workers: half of the cores, which leaves the rest to the store's threads. Waking
+/// another worker for every message costs more than the parallelism gains.
 fn workers() -> usize {
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     (cores / 2).clamp(1, MAX_WORKERS)
@@ -158,7 +159,7 @@ fn workers() -> usize {
 
 fn run(command: Command) -> Result<()> {
     if matches!(command, Command::Up(_)) {
-        // The servers and nodes that it starts inherit the environment.
+        // The servers and nodes that `up` starts inherit the environment.
         let program = Arguments::command();
         program
             .get_subcommands()
@@ -174,8 +175,7 @@ fn run(command: Command) -> Result<()> {
         libc::mallopt(libc::M_MMAP_THRESHOLD, mmap_threshold);
         libc::mallopt(libc::M_TRIM_THRESHOLD, trim_threshold);
     }
-    // A single worker needs no queue to share, and runs tasks in the order in which they were woken: what
-    // many have to say goes out together.
+    // A single worker needs no shared queue and runs tasks in wakeup order, so the output of many tasks is batched.
     let mut builder = match workers() {
         1 => tokio::runtime::Builder::new_current_thread(),
         _ => tokio::runtime::Builder::new_multi_thread(),
@@ -183,7 +183,7 @@ fn run(command: Command) -> Result<()> {
     let runtime = builder.worker_threads(workers()).enable_all().build()?;
     let result = runtime.block_on(async {
         let shutdown = CancellationToken::new();
-        // The others end by a signal as any program does.
+        // Other commands keep the default signal handling.
         let handles_signals = matches!(
             command,
             Command::Server(_)

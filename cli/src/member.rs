@@ -1,4 +1,4 @@
-//! `trireme member`.
+//! `trireme member`: lists and removes Raft members.
 
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
@@ -16,15 +16,15 @@ pub struct Options {
 
 #[derive(Subcommand, Debug)]
 enum Command {
-    /// Show the servers
+    /// List the servers with their addresses and Raft roles
     List {
         /// Output format
         #[arg(long, short, value_enum, default_value_t = Format::Text)]
         output: Format,
     },
-    /// Take a server out of the group; its machine can then be wiped
+    /// Remove a server from the cluster; its machine can then be wiped
     Remove {
-        /// Its name or id
+        /// Name or ID of the server
         server: String,
     },
 }

@@ -1,13 +1,15 @@
-//! Where this program's memory comes from, and when it gives some back.
+//! Selects the global allocator, and periodically returns unused memory to the kernel.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::ffi::{c_char, c_int};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// How often an agent gives back what only its start or a busy moment needed; it takes it a millisecond.
+/// Interval at which an agent releases memory that was only needed at startup or during a burst. A release takes about
+/// a millisecond.
 const RELEASE_INTERVAL: Duration = Duration::from_secs(10);
-/// A server does so after its start, and then seldom: it needs most of its code again at once, and the store waits meanwhile.
+/// Release interval of a server after the first release. It is long because a server immediately needs most of its code
+/// pages again, and the store stalls meanwhile.
 const SERVER_RELEASE_INTERVAL: Duration = Duration::from_secs(600);
 
 pub async fn release_periodically() {
@@ -18,27 +20,27 @@ pub async fn release_periodically() {
             pause = SERVER_RELEASE_INTERVAL;
         }
         trireme_container::release_code_pages();
-        // SAFETY: a plain call.
+        // SAFETY: `malloc_trim` has no preconditions.
         unsafe { libc::malloc_trim(0) };
     }
 }
 
-/// A server makes and drops small objects all day: by the proxy's allocator it binds a pod with a third less processor. All others
-/// have the C library's allocator, by which an agent's heap is smaller.
+/// Global allocator. A server constantly allocates small objects, and binds a pod with a third less CPU time when it
+/// uses the proxy's allocator. All other commands use the system allocator, which keeps an agent's heap smaller.
 struct Allocator;
 
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator;
 
-/// Set before the first allocation, and never changed.
+/// True if this process is a server. Set before the first allocation and never changed.
 static IS_SERVER: AtomicBool = AtomicBool::new(false);
 
-/// Runs first of all, with the program's arguments, as the C library of GNU calls it.
+/// Selects the allocator before `main`. glibc passes the process's arguments to `.init_array` functions.
 extern "C" fn select_allocator(count: c_int, arguments: *const *const c_char) {
     if count < 2 {
         return;
     }
-    // SAFETY: there are so many arguments, each a string that ends.
+    // SAFETY: `arguments` has `count` elements, each a NUL-terminated string.
     let command = unsafe { std::ffi::CStr::from_ptr(*arguments.add(1)) };
     if command == c"server" {
         IS_SERVER.store(true, Ordering::Relaxed);
@@ -54,16 +56,17 @@ static INIT: extern "C" fn(c_int, *const *const c_char) = select_allocator;
 macro_rules! chosen {
     ($call:ident($($argument:expr),*)) => {
         if IS_SERVER.load(Ordering::Relaxed) {
-            // SAFETY: the caller keeps the same promises to us, and memory goes back to where it came from.
+            // SAFETY: the caller upholds the `GlobalAlloc` contract, and memory is freed by the allocator that
+            // allocated it.
             unsafe { trireme_proxy::Allocator.$call($($argument),*) }
         } else {
-            // SAFETY: as above.
+            // SAFETY: the caller upholds the `GlobalAlloc` contract, and the choice of allocator never changes.
             unsafe { System.$call($($argument),*) }
         }
     };
 }
 
-// SAFETY: both are allocators, and all of a process's memory comes from the same.
+// SAFETY: both delegates implement `GlobalAlloc`, and a process uses only one of them.
 unsafe impl GlobalAlloc for Allocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         chosen!(alloc(layout))

@@ -1,4 +1,5 @@
-//! `trireme mesh`: what the mesh's members have and do, and how others become members.
+//! `trireme mesh`: inspects the mesh's proxies and traffic, and generates bootstrap configuration for other xDS
+//! clients.
 
 mod bootstrap;
 mod identity;
@@ -18,15 +19,15 @@ pub struct Options {
 
 #[derive(Subcommand, Debug)]
 enum Command {
-    /// Show connected workloads and the configuration that each has acknowledged
+    /// List connected proxies and the xDS configuration that each has acknowledged
     Status(status::Options),
-    /// Show rates, successes and latencies by route
+    /// Show live request rates, success rates and latencies by route
     Top(top::Options),
-    /// Show requests as they pass
+    /// Stream a workload's requests as they happen
     Tap(tap::Options),
-    /// Show who a pod is in the mesh, by the certificates that its proxy has
+    /// Show a pod's mTLS identity and the certificates of its proxy
     Identity(identity::Options),
-    /// Print the configuration with which a stock Envoy or a gRPC program joins the mesh
+    /// Print the xDS bootstrap configuration for a stock Envoy or a proxyless gRPC application
     Bootstrap(bootstrap::Options),
 }
 

@@ -1,4 +1,4 @@
-//! `trireme node`: joins once, then runs the agent.
+//! `trireme node`: joins the cluster on first start, then runs the node agent.
 
 mod renewal;
 mod servers;
@@ -33,57 +33,57 @@ const MAX_BACKOFF: Duration = Duration::from_secs(5);
 
 #[derive(Args, Debug)]
 pub struct Options {
-    /// Servers of the cluster, or a load balancer: HOST:PORT[,HOST:PORT...]. The node discovers the other servers
+    /// Servers of the cluster, or a load balancer, as HOST:PORT[,HOST:PORT...]. The node discovers the other servers
     #[arg(long, value_delimiter = ',', value_parser = server_address)]
     join: Vec<String>,
-    /// The join token; `trireme token` on a server prints it
+    /// Join token, as printed by `trireme token` on a server
     #[arg(long, env = "TRIREME_TOKEN", hide_env_values = true)]
     token: Option<String>,
-    /// A file that holds the join token
+    /// File that contains the join token
     #[arg(long, conflicts_with = "token")]
     token_file: Option<PathBuf>,
-    /// This node's name; the machine's host name where not given
+    /// Name of this node [default: the hostname]
     #[arg(long)]
     name: Option<String>,
-    /// The address that other machines reach this one at, of the cluster's first family; one of the second may follow after a comma
+    /// IP address at which other machines reach this node, in the cluster's primary IP family. For dual-stack, append a
+    /// comma and an address of the secondary family
     #[arg(long, value_delimiter = ',')]
     address: Vec<IpAddr>,
-    /// Where pods, images and credentials are kept
+    /// Data directory for pods, images and credentials
     #[arg(long, default_value = "/var/lib/trireme/node")]
     data: PathBuf,
-    /// A directory of static pods: files that hold a pod each, which runs whether servers answer or not; manifests in --data
-    /// where not given
+    /// Directory of static pod manifests, one pod per file. Static pods run even if no server is reachable [default:
+    /// `manifests` in the data directory]
     #[arg(long, value_name = "DIR")]
     manifests: Option<PathBuf>,
-    /// Registry mirrors and credentials, k3s's registries.yaml
+    /// Registry mirrors and credentials, in the format of k3s's registries.yaml
     #[arg(long)]
     registries: Option<PathBuf>,
-    /// Which resolvers to ask about names outside the cluster
+    /// Resolver configuration for DNS names outside the cluster
     #[arg(long, default_value = "/etc/resolv.conf")]
     resolv_conf: PathBuf,
-    /// Labels of the node: KEY=VALUE
+    /// Label to add to the node; can be repeated
     #[arg(long = "label", value_name = "KEY=VALUE")]
     labels: Vec<String>,
-    /// Taints of the node: KEY=VALUE:EFFECT
+    /// Taint to add to the node; can be repeated
     #[arg(long = "taint", value_name = "KEY=VALUE:EFFECT")]
     taints: Vec<String>,
-    /// Kernel settings that pods may change beside the safe ones, as the kubelet's option: NAME or PREFIX*, separated by
-    /// commas
+    /// Unsafe sysctls that pods may set, as in the kubelet: a comma-separated list of NAME or PREFIX*
     #[arg(long, value_delimiter = ',', value_name = "NAME")]
     allowed_unsafe_sysctls: Vec<String>,
-    /// When pods have to leave this node, as the kubelet's option: memory.available<100Mi, nodefs.available<10%,
-    /// nodefs.inodesFree<5% and pid.available<10% where not given
+    /// Hard eviction thresholds, as in the kubelet [default: memory.available<100Mi, nodefs.available<10%,
+    /// nodefs.inodesFree<5%, pid.available<10%]
     #[arg(long, value_delimiter = ',', value_name = "SIGNAL<AMOUNT")]
     eviction_hard: Vec<String>,
-    /// The most processes and threads that a pod may have; half of what the machine can have where not given
+    /// Maximum number of processes and threads per pod [default: half of the machine's limit]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pod_max_pids: Option<u64>,
-    /// Parent of this node's cgroups, where several nodes share a machine
+    /// Parent cgroup of this node's pods, for several nodes on one machine [default: /trireme/NAME]
     #[arg(long)]
     cgroup_root: Option<String>,
 }
 
-/// What joining taught the node; kept, so that the token is needed once.
+/// The contents of `node.json`: the result of joining, persisted so that the token is only needed once.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Joined {
     name: String,
@@ -94,13 +94,13 @@ struct Joined {
     cluster_cidr: String,
     cluster_domain: String,
     cluster_dns: String,
-    /// What `--address` names behind the comma, which may change.
+    /// The node's address in the secondary IP family. Unlike the primary address, it can change.
     #[serde(default, rename = "ipv6")]
     second: Option<IpAddr>,
 }
 
 pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
-    // Another part of the process may have installed it already; it is the same one.
+    // This only fails if the same provider is already installed.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let labels = options
         .labels
@@ -242,7 +242,7 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
     (config.shim_binary, config.shim_args) = shim::program(&executable);
     match trireme_node::proxy_image(&executable) {
         Ok(image) => config.builtin_images.push(image),
-        // Everything but the mesh works without it.
+        // Only the mesh needs the proxy image.
         Err(error) => tracing::error!(%error, "failed to create the proxy image"),
     }
     config.ready = notify::ready();
@@ -269,7 +269,7 @@ fn keep_servers_saved(
     AbortOnDropHandle::new(tokio::spawn(persist_servers(known, save)))
 }
 
-/// Of the node that keeps its state there, if one does.
+/// Returns the name of the node whose data directory is `data`, if there is one.
 pub fn name_in(data: &std::path::Path) -> Result<Option<String>> {
     if !data.exists() {
         return Ok(None);
@@ -283,7 +283,7 @@ pub fn name_in(data: &std::path::Path) -> Result<Option<String>> {
     Ok(joined.map(|joined| joined.name))
 }
 
-/// The addresses that `--address` names: at most one of each family.
+/// Splits `--address` into the primary and secondary address: at most one per IP family.
 fn addresses(given: &[IpAddr]) -> Result<(Option<IpAddr>, Option<IpAddr>)> {
     match given {
         [] => Ok((None, None)),
@@ -297,7 +297,7 @@ fn addresses(given: &[IpAddr]) -> Result<(Option<IpAddr>, Option<IpAddr>)> {
     }
 }
 
-/// Routes and services need an address that this machine has itself.
+/// Checks that `address` is assigned to this machine, which routes and Services require.
 fn check_address(address: IpAddr) -> Result<()> {
     let interfaces =
         nix::ifaddrs::getifaddrs().context("failed to list this machine's addresses")?;
@@ -305,7 +305,7 @@ fn check_address(address: IpAddr) -> Result<()> {
         IpAddr::V4(_) => Some(interface.address?.as_sockaddr_in()?.ip().into()),
         IpAddr::V6(_) => {
             let own = interface.address?.as_sockaddr_in6()?.ip();
-            // Others cannot reach one that is the link's own without its name.
+            // A link-local address is unreachable without an interface name.
             (!own.is_unicast_link_local()).then_some(own.into())
         }
     });

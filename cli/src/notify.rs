@@ -1,4 +1,4 @@
-//! Tells systemd that a service works: `systemctl start` waits for it (sd_notify(3)).
+//! systemd readiness notification (`sd_notify(3)`), which `systemctl start` waits for.
 
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use tokio::sync::Notify;
 
-/// What the service says when it works. Without systemd nobody listens.
+/// Returns a handle that the service notifies when it is ready. Without systemd, notifying it has no effect.
 pub fn ready() -> Arc<Notify> {
     let is_ready = Arc::new(Notify::new());
     if let Some(socket) = std::env::var("NOTIFY_SOCKET")

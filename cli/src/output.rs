@@ -1,4 +1,4 @@
-//! What people see: logs, tables, and the end on a signal.
+//! Terminal output and signal handling: logging, tables and output formats.
 
 use std::io::IsTerminal;
 
@@ -9,9 +9,9 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
 
-/// Daemons log at `info`, commands only warnings; `RUST_LOG` says otherwise.
+/// Initializes logging: `info` for daemons and errors only for other commands, unless `RUST_LOG` is set.
 pub fn start_logging(daemon: bool) {
-    // Of a lost server openraft warns with every heartbeat; trireme_raft says once that it is lost.
+    // openraft warns on every heartbeat to an unreachable server, whereas `trireme_raft` logs it once.
     let default = if daemon {
         "info,openraft=error,libcontainer=warn"
     } else {
@@ -26,8 +26,9 @@ pub fn start_logging(daemon: bool) {
         .init();
 }
 
-/// Cancels on the first SIGTERM or SIGINT; a second one ends the process at once. From the moment that this
-/// returns, not from when the task is first run: what a command makes until then would be left behind.
+/// Cancels `shutdown` on the first SIGTERM or SIGINT; a second signal exits immediately. The handlers are installed
+/// before this returns, not when the task first runs: an early signal would otherwise leak what the command has
+/// created.
 pub fn cancel_on_signal(shutdown: CancellationToken) -> std::io::Result<JoinHandle<()>> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
@@ -45,7 +46,7 @@ pub fn cancel_on_signal(shutdown: CancellationToken) -> std::io::Result<JoinHand
     }))
 }
 
-/// Rows under headings, columns as wide as their widest cell and two spaces apart.
+/// Formats a table. Each column is as wide as its widest cell, with two spaces between columns.
 pub fn table(headings: &[&str], rows: &[Vec<String>]) -> String {
     let mut widths: Vec<usize> = headings
         .iter()
@@ -69,7 +70,7 @@ pub fn table(headings: &[&str], rows: &[Vec<String>]) -> String {
     text
 }
 
-/// What a command prints. Other programs rely on the names in the JSON.
+/// Output format of a command. Scripts rely on the field names in the JSON.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum Format {
     /// Human-readable text
@@ -80,7 +81,7 @@ pub enum Format {
 }
 
 impl Format {
-    /// A table, or a list of objects whose fields are the headings in lower case.
+    /// Formats rows as a table, or as a JSON array of objects whose keys are the lowercase headings.
     pub fn rows(self, headings: &[&str], rows: &[Vec<String>]) -> String {
         if self == Format::Text {
             return table(headings, rows);
@@ -97,7 +98,7 @@ impl Format {
     }
 }
 
-/// Bytes as people read them.
+/// Formats a size in megabytes (10^6 bytes).
 pub fn format_megabytes(bytes: u64) -> String {
     format!("{:.1} MB", bytes as f64 / 1_000_000.0)
 }

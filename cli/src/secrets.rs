@@ -1,4 +1,4 @@
-//! `trireme secrets`.
+//! `trireme secrets`: manages encryption at rest for Secrets.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -22,7 +22,7 @@ pub struct Options {
 
 #[derive(Subcommand, Debug)]
 enum Command {
-    /// Show which key Secrets are encrypted by, and how many are not yet
+    /// Show the current encryption key and how many Secrets it encrypts
     Status {
         /// Output format
         #[arg(long, short, value_enum, default_value_t = Format::Text)]
@@ -30,20 +30,20 @@ enum Command {
         #[command(flatten)]
         place: ClusterFlags,
     },
-    /// Make another key, and encrypt all Secrets anew; the servers go on with it when this is interrupted
+    /// Create a new encryption key and re-encrypt all Secrets. If interrupted, the servers finish in the background
     Rotate {
         #[command(flatten)]
         place: ClusterFlags,
     },
-    /// Print what opens the Secrets of backups that were written without it; on a server
+    /// Print the key for restoring backups that were saved without it; run this on a server
     Key {
-        /// The server's data directory
+        /// Data directory of the server
         #[arg(long, default_value = "/var/lib/trireme/server")]
         data: PathBuf,
     },
 }
 
-/// Between looks at how far the servers are.
+/// Interval between polls of the re-encryption progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub async fn run(options: Options) -> Result<()> {
@@ -97,7 +97,7 @@ async fn rotate(client: &Client) -> Result<()> {
     }
 }
 
-/// A server of the first release does not know what it is asked.
+/// Explains the `UNIMPLEMENTED` error of a server that runs the first release.
 fn explain_unimplemented(error: Error) -> anyhow::Error {
     match error {
         Error::Protocol { code, .. } if code as i32 == crate::backup::UNIMPLEMENTED => {

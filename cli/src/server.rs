@@ -1,4 +1,4 @@
-//! `trireme server`.
+//! `trireme server`: flags and startup of a server.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -16,73 +16,76 @@ use crate::notify;
 
 #[derive(Args, Debug)]
 pub struct Options {
-    /// Begin a new cluster with this server
+    /// Create a new cluster with this server as its first member
     #[arg(long, conflicts_with = "join")]
     bootstrap: bool,
-    /// Enter a cluster by any of its servers: HOST:PORT[,HOST:PORT...]
+    /// Join an existing cluster through any of its servers, as HOST:PORT[,HOST:PORT...]
     #[arg(long, value_delimiter = ',', value_parser = server_address)]
     join: Vec<String>,
-    /// The join token; `trireme token` on a server prints it
+    /// Join token, as printed by `trireme token` on a server
     #[arg(long, env = "TRIREME_TOKEN", hide_env_values = true)]
     token: Option<String>,
-    /// A file that holds the join token
+    /// File that contains the join token
     #[arg(long, conflicts_with = "token")]
     token_file: Option<PathBuf>,
-    /// This server's name; the machine's host name where not given
+    /// Name of this server [default: the hostname]
     #[arg(long)]
     name: Option<String>,
-    /// The address that other machines reach this one at; a server that is started with another one moves there
+    /// IP address at which other machines reach this server. Restarting with a different address updates the server's
+    /// membership
     #[arg(long)]
     address: Option<IpAddr>,
-    /// Where state and credentials are kept
+    /// Data directory for state and credentials
     #[arg(long, default_value = "/var/lib/trireme/server")]
     data: PathBuf,
-    /// For clients [default: 6443]
+    /// Port for the Kubernetes and gRPC APIs [default: 6443]
     #[arg(long)]
     api_port: Option<u16>,
-    /// For Raft between servers [default: 6444]
+    /// Port for Raft traffic between servers [default: 6444]
     #[arg(long)]
     peer_port: Option<u16>,
-    /// Addresses of pods (first server only): a range of IPv4, of which a node gets a /24, or of IPv6, from /16 to /64, of
-    /// which it gets a /64, or one of each with a comma between them, the first family first. A cluster of IPv4 takes IPv6
-    /// up behind it, given to each of its servers [default: 10.42.0.0/16]
+    /// Pod CIDR (first server only): IPv4, from which each node gets a /24; IPv6 (/16 to /64), from which each node
+    /// gets a /64; or, for dual-stack, one of each, comma-separated with the primary first. To convert an IPv4 cluster
+    /// to dual-stack, append an IPv6 CIDR on every server [default: 10.42.0.0/16]
     #[arg(long, env = "TRIREME_CLUSTER_CIDR")]
     cluster_cidr: Option<String>,
-    /// Addresses of services, of the same families (first server only); of IPv6 from /16 to /124 [default: 10.43.0.0/16]
+    /// Service CIDR (first server only), in the same IP families as --cluster-cidr; an IPv6 CIDR must be /16 to /124
+    /// [default: 10.43.0.0/16]
     #[arg(long, env = "TRIREME_SERVICE_CIDR")]
     service_cidr: Option<String>,
-    /// Domain of the cluster's DNS names (first server only)
+    /// DNS domain of the cluster (first server only)
     #[arg(long, default_value = "cluster.local")]
     cluster_domain: String,
-    /// Milliseconds between a leader's heartbeats; raise it, with the election timeout, on slow networks
+    /// Raft heartbeat interval in milliseconds. On slow networks, increase it together with --election-ms
     #[arg(long, default_value_t = HEARTBEAT_MIN_MS, value_parser = clap::value_parser!(u64).range(HEARTBEAT_MIN_MS..))]
     heartbeat_ms: u64,
-    /// Least milliseconds without a heartbeat before an election; the most is 5/3 of it
+    /// Minimum Raft election timeout in milliseconds; the maximum is 5/3 of this value
     #[arg(long, default_value_t = Timing::default().election_min_ms)]
     election_ms: u64,
-    /// Seconds that what was overwritten stays readable, for watches that resume and lists in pages
+    /// How long overwritten revisions stay readable, for resumed watches and paginated lists
     #[arg(long, alias = "history-seconds", value_name = "SECONDS", env = "TRIREME_HISTORY_SECONDS", default_value_t = 300, value_parser = clap::value_parser!(u64).range(1..))]
     history_retention_seconds: u64,
-    /// Seconds that all servers must have run a newer release before they use what only it can read: until then each of
-    /// them can go back
+    /// How long all servers must run a newer release before the upgrade is finalized and the cluster version increases.
+    /// Until then, servers can be rolled back
     #[arg(long, alias = "raise-seconds", value_name = "SECONDS", env = "TRIREME_RAISE_SECONDS", default_value_t = Timing::default().finalize_ms / 1000)]
     upgrade_finalize_seconds: u64,
-    /// Seconds that certificates last which this server issues; each is renewed after two thirds of that
+    /// Lifetime of the certificates that this server issues; each is renewed after two thirds of it
     #[arg(long, alias = "certificate-seconds", value_name = "SECONDS", env = "TRIREME_CERTIFICATE_SECONDS", default_value_t = CERTIFICATE_LIFETIME.as_secs(), value_parser = clap::value_parser!(u64).range(15..))]
     certificate_ttl_seconds: u64,
     /// Local directory for scheduled backups; each server writes its own. URLs are not supported
     #[arg(long, env = "TRIREME_BACKUP_DIRECTORY")]
     backup_directory: Option<PathBuf>,
-    /// Minutes between them
+    /// Interval between scheduled backups, in minutes
     #[arg(long, env = "TRIREME_BACKUP_MINUTES", default_value_t = 360, value_parser = clap::value_parser!(u64).range(1..))]
     backup_minutes: u64,
-    /// How many of this server's are kept
+    /// Number of this server's scheduled backups to keep
     #[arg(long, env = "TRIREME_BACKUP_KEEP", default_value_t = 28, value_parser = clap::value_parser!(u16).range(1..))]
     backup_keep: u16,
-    /// Who else says who users are: a file with Kubernetes' AuthenticationConfiguration, read again when it changes
+    /// Path to an AuthenticationConfiguration file that lists trusted OIDC issuers. Reloaded when it changes
     #[arg(long, env = "TRIREME_AUTHENTICATION_CONFIG")]
     authentication_config: Option<PathBuf>,
-    /// Leave out of them the key that opens their Secrets, which `trireme secrets key` prints
+    /// Omit the encryption key for Secrets from scheduled backups. Restoring then requires the key that `trireme
+    /// secrets key` prints
     #[arg(long, env = "TRIREME_BACKUP_WITHOUT_KEY")]
     backup_without_key: bool,
     #[command(flatten)]
@@ -151,7 +154,7 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
     trireme_server::run(options, notify::ready(), shutdown).await
 }
 
-/// HOST:PORT, HOST or an address: without a port it is the servers' usual one.
+/// Parses `HOST:PORT`, `HOST` or an IP address. The port defaults to 6443.
 pub fn server_address(text: &str) -> Result<String, String> {
     const PORT: u16 = 6443;
     if let Ok(ip) = text.trim_matches(['[', ']']).parse::<IpAddr>() {
@@ -171,7 +174,8 @@ pub fn host_name() -> Result<String> {
     Ok(name.to_string_lossy().to_lowercase())
 }
 
-/// The token from its flag or file; `None` where none is needed any more, for the file may be gone with the machine that had it.
+/// Reads the join token from its flag or file. Returns `None` if this machine has already joined, because the token
+/// file may since have been removed.
 pub fn read_token(
     text: Option<String>,
     file: Option<PathBuf>,

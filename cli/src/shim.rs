@@ -1,16 +1,17 @@
-//! Which program holds containers.
+//! Locates the container shim binary.
 
 use std::fs::File;
 use std::os::fd::IntoRawFd as _;
 use std::path::{Path, PathBuf};
 
-/// The shim as a program of its own, beside this one.
+/// File name of the standalone shim, which is installed next to this binary.
 const SHIM_BINARY: &str = "trireme-shim";
 
-/// What starts a shim, and the arguments before its own: the small program that lies beside `executable`, or this one where
+/// Returns the path and leading arguments that start a shim: `trireme-shim` next to `executable`, or this binary if
 /// that is missing.
 ///
-/// It stays open for good, so that an upgrade does not put another release's shim under an agent that still runs.
+/// The file stays open for the life of the process, so that an upgrade cannot give a running agent the shim of another
+/// release.
 pub fn program(executable: &Path) -> (PathBuf, Vec<String>) {
     match File::open(executable.with_file_name(SHIM_BINARY)) {
         Ok(file) => {

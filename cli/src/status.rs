@@ -1,4 +1,4 @@
-//! `trireme status`.
+//! `trireme status`: shows the health of servers, nodes and workloads.
 
 mod cluster_version;
 
@@ -19,7 +19,7 @@ use crate::up::process::ProcessId;
 use crate::up::state::State;
 use cluster_version::ClusterVersion;
 
-/// Over how long processor use is measured.
+/// Window over which CPU usage is measured.
 const USAGE_WINDOW: Duration = Duration::from_secs(1);
 
 const NO_QUORUM: &str = "Quorum is lost: nothing can be read or written until more servers are reachable. If they are lost \
@@ -28,7 +28,7 @@ const NO_QUORUM: &str = "Quorum is lost: nothing can be read or written until mo
 const NO_LEADER: &str = "The cluster has no leader: nothing can be read or written. See the HEALTH column for each server's problem; a \
      server whose disk is completely full cannot vote.";
 
-/// How long an election may take before it is said that nobody leads.
+/// How long to wait for an election before reporting that there is no leader.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Args, Debug)]
@@ -40,16 +40,16 @@ pub struct Options {
     output: Format,
 }
 
-/// Other programs rely on these names.
+/// The JSON output. Scripts rely on its field names.
 #[derive(Debug, Serialize)]
 pub struct Status {
     pub servers: Vec<Server>,
     pub nodes: Vec<Node>,
     pub workloads: Vec<Workload>,
     pub level: ClusterVersion,
-    /// Whether so many servers answer that writes are possible.
+    /// True if a quorum of servers is reachable, so that writes are possible.
     pub majority: bool,
-    /// Whether a server leads. Without one, nodes and workloads are not known.
+    /// True if the cluster has a leader. Without one, nodes and workloads are unknown.
     pub led: bool,
     /// Resources that the user may not list in all namespaces. They are missing from `nodes` and `workloads`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -64,15 +64,15 @@ pub struct Server {
     pub role: String,
     pub term: u64,
     pub applied_index: u64,
-    /// Entries behind the server that has applied most.
+    /// Number of log entries by which this server trails the most up-to-date one.
     pub lag: u64,
     pub healthy: bool,
     pub message: String,
-    /// Its version and commit; empty if it does not report them.
+    /// The server's version and commit; empty if it does not report them.
     pub program: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub memory_bytes: Option<u64>,
-    /// Of one core.
+    /// CPU usage as a percentage of one core.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cpu_percent: Option<f64>,
 }
@@ -84,7 +84,7 @@ pub struct Node {
     pub pid: Option<u32>,
     pub ready: bool,
     pub pods: usize,
-    /// Its `kubeletVersion`.
+    /// The node's `kubeletVersion`.
     pub version: String,
 }
 
@@ -151,7 +151,7 @@ pub async fn collect_status(client: &Client, state: Option<&State>) -> Result<St
         forbidden: Vec::new(),
     };
     if !status.majority {
-        // Nobody can say what the state of anything else is.
+        // Without quorum, no objects can be read.
         return Ok(status);
     }
     let objects = async {
@@ -222,7 +222,7 @@ async fn nodes(
     Ok(nodes.collect())
 }
 
-/// Whether more than half of the voters answer.
+/// Returns true if more than half of the voters are reachable.
 fn has_quorum(servers: &[Server]) -> bool {
     let voters = servers.iter().filter(|server| server.role != "learner");
     let reachable = voters.clone().filter(|server| server.pid.is_some());
@@ -237,7 +237,7 @@ async fn workloads(client: &Client, forbidden: &mut Vec<String>) -> Result<Vec<W
         kinds::REPLICATION_CONTROLLER,
     ] {
         let listed = list(client, kind, forbidden).await?;
-        // Those that something controls are told of by that.
+        // Objects with a controller are represented by that controller.
         let own = listed.iter().filter(|it| meta::controller_of(it).is_none());
         workloads.extend(own.map(|object| workload(kind, object)));
     }
@@ -254,7 +254,7 @@ fn workload(kind: &'static Kind, object: &Value) -> Workload {
     }
 }
 
-/// Memory and processor use of servers that run on this machine as `trireme up` started them.
+/// Measures the memory and CPU usage of the servers that `trireme up` runs on this machine.
 async fn measure(servers: &mut [Server], state: Option<&State>) {
     let Some(state) = state else { return };
     let processes: BTreeMap<String, ProcessId> = state
@@ -308,7 +308,7 @@ pub fn text(status: &Status) -> String {
         .servers
         .iter()
         .map(|server| {
-            // One that does not answer has no figures; zeros would look like some.
+            // Show a dash for an unreachable server, because zeros would look like real values.
             let known = |value: u64| {
                 server
                     .pid

@@ -1,4 +1,4 @@
-//! `trireme token`.
+//! `trireme token`: prints, creates, lists and revokes join tokens.
 
 use std::path::PathBuf;
 
@@ -22,27 +22,27 @@ pub struct Options {
     command: Option<Command>,
 }
 
-/// Without one of them, the token that the server has is printed; it opens all, and has no end.
+/// Without a subcommand, prints the server's own token, which admits both servers and nodes and never expires.
 #[derive(Subcommand, Debug)]
 enum Command {
-    /// Make a token, and print it
+    /// Create a join token and print it
     Create {
-        /// What joins with it
+        /// Role of the machines that may join with the token
         #[arg(long = "for", value_enum, default_value_t = Role::Node)]
         role: Role,
-        /// Hours after which it ends
+        /// Lifetime of the token in hours
         #[arg(long, default_value_t = 24, value_parser = clap::value_parser!(u32).range(1..))]
         hours: u32,
     },
-    /// Show all tokens
+    /// List all join tokens
     List {
         /// Output format
         #[arg(long, short, value_enum, default_value_t = Format::Text)]
         output: Format,
     },
-    /// End a token
+    /// Revoke a join token
     Revoke {
-        /// As the list has it
+        /// Name of the token, as shown by `trireme token list`
         name: String,
     },
 }
@@ -51,7 +51,7 @@ enum Command {
 enum Role {
     /// Only nodes may join
     Node,
-    /// It gets the keys of the cluster's authority
+    /// Servers and nodes may join. A joining server receives the cluster's CA keys
     Server,
 }
 
@@ -71,7 +71,7 @@ pub async fn run(options: Options) -> Result<()> {
     match command {
         Command::Create { role, hours } => {
             for old in tokens(&client).await? {
-                // Nobody can use what has ended.
+                // Delete expired tokens.
                 if TokenRestrictions::of(&old)
                     .allow(false, Timestamp::now())
                     .is_err()

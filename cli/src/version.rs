@@ -1,4 +1,5 @@
-//! This binary's version and commit. Library crates receive them at run time, so a new commit recompiles only this crate.
+//! The version and commit of this binary. Library crates receive them at run time, so a new commit only recompiles this
+//! crate.
 
 const RELEASE: &str = env!("CARGO_PKG_VERSION");
 /// Set by `build.rs`; empty for a build outside a git checkout.

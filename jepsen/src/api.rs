@@ -1,4 +1,5 @@
-//! One client's connection to one server. Of a request without an answer it knows whether it can have been carried out.
+//! REST client with one connection to one API server. For a request that gets no response, it reports whether the
+//! request may have been executed.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -19,12 +20,12 @@ use tokio_rustls::TlsConnector;
 
 use crate::authentication::{self, Authentication};
 
-/// After this the outcome of a request is unknown.
+/// Request timeout. After it expires, the outcome of the request is unknown.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// Answers are objects of a few hundred bytes, and lists of some hundred of them.
+/// Largest response body. Responses are objects of a few hundred bytes, or lists of a few hundred such objects.
 const MAX_RESPONSE_BYTES: usize = 16 * 1024 * 1024;
 
-/// A server of the cluster, and who asks it.
+/// Address of an API server and the client credentials for it.
 #[derive(Clone)]
 pub struct Server {
     pub name: String,
@@ -32,7 +33,7 @@ pub struct Server {
     pub tls: Arc<rustls::ClientConfig>,
 }
 
-/// An answer that came, whatever it says.
+/// An HTTP response with any status code.
 #[derive(Clone, Debug)]
 pub struct ApiResponse {
     pub code: u16,
@@ -44,13 +45,13 @@ impl ApiResponse {
         (200..300).contains(&self.code)
     }
 
-    /// The revision of the object that it holds.
+    /// Returns the `resourceVersion` of the object in the body.
     pub fn revision(&self) -> Option<u64> {
         let text = self.body["metadata"]["resourceVersion"].as_str();
         text.and_then(|text| text.parse().ok())
     }
 
-    /// In a line, for the history.
+    /// Returns the status code and error message as one line, for the history.
     pub fn error_message(&self) -> String {
         let message = self.body["message"].as_str().unwrap_or_default();
         format!("{} {message}", self.code)
@@ -62,12 +63,12 @@ impl ApiResponse {
     }
 }
 
-/// Why there is no answer.
+/// The reason that a request got no response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RequestError {
-    /// It never reached a server.
+    /// The request never reached a server.
     NotSent(String),
-    /// Carried out at any later time, or never.
+    /// The request may be executed at any later time, or never.
     Unknown(String),
 }
 
@@ -111,12 +112,12 @@ impl Client {
         let stream = connector.connect(name, stream).await?;
         let (sender, connection) =
             http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await?;
-        // What ends it is told to whoever sends next.
+        // Connection errors surface on the next request.
         tokio::spawn(connection);
         Ok(sender)
     }
 
-    /// Sends a request; the answer's head. A connection that did not answer is not used again.
+    /// Sends a request and returns once the response headers arrive. A connection that fails to respond is discarded.
     pub async fn open(
         &mut self,
         method: Method,
@@ -168,7 +169,7 @@ impl Client {
         Ok(answer)
     }
 
-    /// Sends a request and waits for the whole answer.
+    /// Sends a request and reads the complete response.
     pub async fn send(
         &mut self,
         method: Method,
@@ -190,7 +191,7 @@ impl Client {
         let bytes = body.to_bytes();
         Ok(ApiResponse {
             code,
-            // A proxy's error page says nothing about the object; the code does.
+            // The body may be a proxy's error page. The status code is still meaningful then.
             body: serde_json::from_slice(&bytes).unwrap_or_default(),
         })
     }
@@ -209,7 +210,7 @@ impl Client {
         self.send(Method::POST, path, json, Some(object)).await
     }
 
-    /// Creates an object for certain: asks again until it is there.
+    /// Creates an object, retrying until it exists.
     pub async fn ensure(&mut self, collection: &str, object: &Value) -> Result<()> {
         for _ in 0..MAX_ATTEMPTS {
             match self.post(collection, object).await {
@@ -229,7 +230,7 @@ impl Client {
     }
 }
 
-/// A cluster that was just healed may need a moment.
+/// Number of create attempts. A cluster needs time to recover after a fault is healed.
 const MAX_ATTEMPTS: usize = 100;
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 

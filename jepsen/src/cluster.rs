@@ -1,4 +1,5 @@
-//! The cluster under test: one of real processes on this machine, in network namespaces of their own, or somebody's.
+//! The cluster under test: either a local cluster of real processes in separate network namespaces, or an existing
+//! cluster given by a kubeconfig.
 
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
@@ -12,18 +13,19 @@ use crate::api::Server;
 use crate::authentication;
 use crate::fault::disk::Disks;
 
-/// So that watches meet compacted history within a round.
+/// History retention in seconds, short enough that watches encounter compaction within a round.
 const HISTORY_RETENTION_SECONDS: &str = "10";
-/// So that a new release's level comes into use within a run, not after an hour.
+/// Delay in seconds before an upgrade is finalized, so that the new cluster version takes effect during a run instead
+/// of after an hour.
 const UPGRADE_FINALIZE_SECONDS: &str = "30";
 
-/// Machines that faults may be done to.
+/// A local cluster whose machines are subject to fault injection.
 pub struct Machines {
     pub cluster: Cluster,
     pub members: Servers,
-    /// Today's program.
+    /// Path of the current `trireme` binary.
     pub program: PathBuf,
-    /// What the servers run at first, where it is another one: an earlier release.
+    /// Binary of an earlier release, if the servers start with one.
     pub older: Option<PathBuf>,
     pub disks: Disks,
     pub servers: Vec<String>,
@@ -31,7 +33,7 @@ pub struct Machines {
 }
 
 impl Machines {
-    /// Starts a cluster; one that is `to_be_upgraded` by the released program, where that is at hand.
+    /// Starts a cluster. If `to_be_upgraded` is set, it starts with the released binary when that is available.
     pub fn start(servers: usize, nodes: usize, to_be_upgraded: bool) -> Result<Self> {
         let scratch = tempfile::Builder::new()
             .prefix("trireme-jepsen-")
@@ -83,7 +85,7 @@ impl Machines {
             .into())
     }
 
-    /// Its servers, asked by the administrator.
+    /// Returns the cluster's API servers with administrator credentials.
     pub fn targets(&self) -> Result<Vec<Server>> {
         let addresses: Result<Vec<String>> = self
             .servers
@@ -102,13 +104,14 @@ impl Machines {
     }
 }
 
-/// Returns the servers at `addresses`, or without any the server of the kubeconfig's current context, with the credentials
-/// of that context. The scratch directory is not used.
+/// Returns the servers at `addresses` with the credentials of the kubeconfig's current context. If `addresses` is
+/// empty, returns that context's server. The scratch directory is unused.
 pub fn targets(kubeconfig: &Path, addresses: &[String], _scratch: &Path) -> Result<Vec<Server>> {
     targets_of(&Kubeconfig::load(kubeconfig)?.select(None)?, addresses)
 }
 
-/// Like [`targets`], for any context.
+/// Returns the servers at `addresses` with the credentials in `access`. Use it instead of [`targets`] to select another
+/// kubeconfig context.
 pub fn targets_of(access: &ClusterAccess, addresses: &[String]) -> Result<Vec<Server>> {
     let named = [access.address().to_owned()];
     let addresses = if addresses.is_empty() {

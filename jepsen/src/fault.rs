@@ -1,5 +1,5 @@
-//! What is done to the machines of a cluster, and how it is undone. A fault is a function of the machines and of chance; it
-//! answers what it did, and what heals it.
+//! Fault injection (Jepsen's nemesis). A fault is a function of the cluster and a random number generator. It returns a
+//! description of what it did and a closure that heals it.
 
 mod clock;
 pub mod disk;
@@ -18,9 +18,9 @@ use crate::cluster::Machines;
 
 type Heal = Box<dyn FnOnce(&Machines) -> Result<()>>;
 
-/// A fault that lasts.
+/// A fault that has been injected and not yet healed.
 pub struct ActiveFault {
-    /// To which machine, and what.
+    /// Description of the fault's target, for the report.
     pub what: String,
     heal: Heal,
 }
@@ -38,19 +38,19 @@ impl ActiveFault {
     }
 }
 
-/// `None` where this machine lacks what it takes, which is said.
+/// Injects a fault. Prints the reason and returns `None` if the host lacks a prerequisite.
 type Begin = fn(&Machines, &mut ChaCha8Rng) -> Result<Option<ActiveFault>>;
 
 pub struct Fault {
     pub name: &'static str,
     pub about: &'static str,
-    /// A majority of the servers can work meanwhile, and whoever asks one of them is answered.
+    /// True if a quorum survives the fault, so that the cluster must remain available.
     pub is_survived: bool,
     pub begin: Begin,
     pub lasts: Duration,
 }
 
-/// In the order in which they are tried.
+/// All faults, in the order in which they run.
 pub const ALL: &[Fault] = &[
     fault(
         "upgrade",
@@ -161,7 +161,7 @@ pub const ALL: &[Fault] = &[
         true,
         node::lose,
     )
-    // Until its pods live elsewhere.
+    // Long enough for the node's pods to be rescheduled.
     .with_duration(25),
     fault(
         "cut-off-node",
@@ -169,7 +169,7 @@ pub const ALL: &[Fault] = &[
         true,
         network::cut_off_node,
     )
-    // The same.
+    // Long enough for the node's pods to be rescheduled.
     .with_duration(25),
 ];
 
@@ -204,7 +204,7 @@ fn random_machine(names: &[String], random: &mut ChaCha8Rng) -> Result<String> {
         .context("no machine to choose from")
 }
 
-/// A server that does not lead.
+/// Returns the name of a random follower.
 fn follower(machines: &Machines, random: &mut ChaCha8Rng) -> Result<String> {
     random_machine(&machines.members.leader_first()?[1..], random)
 }

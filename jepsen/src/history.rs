@@ -1,5 +1,5 @@
-//! What clients did and faults did to them, in the order in which it happened: as Jepsen records it, an operation's
-//! invocation and its end apart. Written as JSON, a line each, and as Jepsen's EDN.
+//! Operation histories in Jepsen's format: client invocations, completions and faults as separate events in time order.
+//! Serialized as JSON Lines and as EDN.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,31 +15,31 @@ use trireme_check::history::Outcome;
 #[serde(rename_all = "snake_case")]
 pub enum Type {
     Invoke,
-    /// It was done.
+    /// The operation succeeded.
     Ok,
-    /// It was not, for certain.
+    /// The operation definitely did not take effect.
     Fail,
-    /// Nobody knows; of faults: it happened.
+    /// The outcome is unknown. Also used for fault events.
     Info,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Event {
-    /// Since the history began.
+    /// Nanoseconds since the start of the history.
     pub time_ns: u64,
-    /// `None`: a fault.
+    /// The client process, or `None` for a fault event.
     pub process: Option<u64>,
     #[serde(rename = "type")]
     pub kind: Type,
     pub f: String,
-    /// Of which object; histories of different keys are independent.
+    /// The object that the operation targets. Histories of different keys are independent.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub key: String,
     #[serde(default)]
     pub value: Value,
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub error: String,
-    /// Who was asked.
+    /// The server that received the request.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub server: String,
 }
@@ -50,7 +50,7 @@ struct Shared {
     processes: AtomicU64,
 }
 
-/// Takes events from any thread; clones write the same history.
+/// Thread-safe event recorder. Clones append to the same history.
 #[derive(Clone)]
 pub struct Recorder(Arc<Shared>);
 
@@ -69,14 +69,14 @@ impl Recorder {
         u64::try_from(self.0.begin.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// Position in the history is time: so the clock is read by whoever may write.
+    /// Appends an event. The clock is read under the lock, so that event order matches time order.
     fn push(&self, mut event: Event) {
         let mut events = self.0.events.lock().unwrap_or_else(PoisonError::into_inner);
         event.time_ns = u64::try_from(self.0.begin.elapsed().as_nanos()).unwrap_or(u64::MAX);
         events.push(event);
     }
 
-    /// Something that was done to the cluster.
+    /// Records a fault event.
     pub fn fault(&self, f: &str, value: &str) {
         self.push(Event {
             time_ns: 0,
@@ -90,7 +90,7 @@ impl Recorder {
         });
     }
 
-    /// A client that does one thing after the other.
+    /// Returns a new logical process: a client that runs one operation at a time.
     pub fn process(&self, server: &str) -> Process {
         Process {
             recorder: self.clone(),
@@ -141,29 +141,31 @@ impl Process {
         self.push(Type::Fail, f, key, value, error);
     }
 
-    /// What it did may still happen, so it goes on as another process: that is how Jepsen's checkers read it.
+    /// Records an unknown outcome. The operation may still take effect, so the client continues under a new process
+    /// number, as Jepsen's checkers expect.
     pub fn info(&mut self, f: &str, key: &str, value: Value, error: String) {
         self.push(Type::Info, f, key, value, error);
         self.number = self.recorder.0.processes.fetch_add(1, Ordering::Relaxed);
     }
 }
 
-/// An invocation with its end.
+/// An invocation paired with its completion.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Operation {
     pub f: String,
     pub input: Value,
-    /// Of what was done; null otherwise.
+    /// The result of a successful operation, or null.
     pub output: Value,
     pub outcome: Outcome,
-    /// Positions in the history; `usize::MAX` where there was no answer.
+    /// Index of the invocation in the history. `returned` is the index of the completion, or `usize::MAX` if there was
+    /// no response.
     pub invoked: usize,
     pub returned: usize,
     pub began_ns: u64,
     pub ended_ns: Option<u64>,
 }
 
-/// Pairs invocations with their ends, by key, in order of invocation.
+/// Pairs invocations with completions. Returns them grouped by key, in invocation order.
 pub fn operations(events: &[Event]) -> BTreeMap<String, Vec<Operation>> {
     let mut keys: BTreeMap<String, Vec<Operation>> = BTreeMap::new();
     let mut open: BTreeMap<u64, (&str, usize)> = BTreeMap::new();
@@ -218,7 +220,7 @@ pub fn to_json_lines(events: &[Event]) -> Result<String> {
     Ok(text)
 }
 
-/// Reads [`to_json_lines`].
+/// Parses the output of [`to_json_lines`].
 pub fn from_json_lines(text: &str) -> Result<Vec<Event>> {
     let lines = text.lines().enumerate();
     let lines = lines.filter(|(_, line)| !line.trim().is_empty());
@@ -229,7 +231,7 @@ pub fn from_json_lines(text: &str) -> Result<Vec<Event>> {
         .collect()
 }
 
-/// As `jepsen.history` reads it. A key and its value stand together, as `jepsen.independent` has them.
+/// Serializes events as EDN for `jepsen.history`. Keyed values become `[key value]` tuples, as in `jepsen.independent`.
 pub fn to_edn(events: &[Event]) -> String {
     let mut text = String::new();
     for (index, event) in events.iter().enumerate() {
@@ -275,7 +277,7 @@ fn edn(value: &Value) -> String {
                 .collect();
             format!("{{{}}}", fields.join(", "))
         }
-        // Numbers, truth and strings are written alike, but for characters that JSON names by \u and EDN, too.
+        // Numbers, booleans and strings, including Unicode escapes, have the same syntax in JSON and EDN.
         plain => plain.to_string(),
     }
 }
@@ -324,7 +326,7 @@ mod tests {
         ));
         assert!(lines[2].contains(":process :nemesis, :f :kill, :value \"server-1\"}"));
         assert!(lines[4].contains(":error \"no answer: \\\"reset\\\"\""));
-        // After an unknown outcome it is another process.
+        // After an unknown outcome, the client continues under a new process number.
         assert!(lines[5].contains(":process 2,"));
     }
 }

@@ -1,21 +1,22 @@
-//! Faults on real processes: clients work over REST while machines fail, and what they were told must be true.
+//! Jepsen-style fault injection tests: clients run workloads over REST while machines fail, and the recorded histories
+//! are checked for consistency.
 //!
-//! The simulator's younger sister: it finds less in an hour, but in the program that is shipped, on a kernel's network and
-//! disks. Both judge by `check`.
+//! This complements the simulator. It explores fewer executions per hour, but it tests the shipped binary on real
+//! kernel networking and disks. Both use the same checkers.
 //!
-//! In: a cluster of this machine, started by `trireme up`, or the addresses and a kubeconfig of any other. Out: a verdict a
-//! line, each history as JSON and as Jepsen's EDN, and a page with what happened when.
+//! The target is a local cluster started by `trireme up`, or any other cluster given by its addresses and a kubeconfig.
+//! The output is one verdict per line, each history as JSON and EDN, and an HTML timeline.
 //!
-//! - [`workload`]: what clients do, and what must be true of it. Others can use these from their own crate: give
-//!   [`round::run`] your servers and the workloads, yours among them, and do your own faults meanwhile
-//! - [`fault`]: what is done to machines, and how it is healed
-//! - [`round`]: one fault under all workloads
-//! - [`api`], [`history`]: a client that knows what it does not know, and what it writes down
-//! - [`page`]: the histories to look at
+//! - [`workload`]: client workloads and their consistency checks. To use them from another crate, pass your servers and
+//!   workloads to [`round::run`] and inject your own faults in its callback
+//! - [`fault`]: injecting and healing faults
+//! - [`round`]: runs all workloads under one fault
+//! - [`api`], [`history`]: a client that tracks indeterminate outcomes, and the history that it records
+//! - [`page`]: HTML reports
 //!
-//! Invariants: whatever is begun is healed and ended, also after an error or an interruption; a checker that gives up says
-//! "unknown". Deliberately absent: reproducing a run by its seed, which decides the faults and the clients' choices, but not
-//! what processes make of them: that is what the simulator is for.
+//! Invariants: every fault is healed and every process stopped, even after an error or an interrupt, and a checker that
+//! gives up reports "unknown". Runs are not reproducible: the seed determines the faults and client choices, but not
+//! process timing. Use the simulator for deterministic replay.
 
 pub mod api;
 mod authentication;

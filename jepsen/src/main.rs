@@ -1,4 +1,4 @@
-//! `jepsen`: faults on real processes, and whether what clients were told can be true.
+//! The `jepsen` command: injects faults into a real cluster and checks client histories for consistency.
 
 #![forbid(unsafe_code)]
 
@@ -21,9 +21,10 @@ use rand_chacha::ChaCha8Rng;
 use tokio::runtime::Runtime;
 use trireme_client::kubeconfig::Kubeconfig;
 
-/// Kills, pauses, partitions and fills the machines of a cluster while clients work, and judges what they were told.
+/// Inject faults (crashes, pauses, partitions, full disks) into a cluster while clients run, and check the recorded
+/// histories for consistency.
 ///
-/// Exits with 1 when something was invalid, and with 2 when a checker gave up.
+/// Exits with 1 if a history is invalid, and with 2 if a check was inconclusive.
 #[derive(Parser)]
 #[command(version)]
 struct Options {
@@ -33,48 +34,48 @@ struct Options {
 
 #[derive(Subcommand)]
 enum Action {
-    /// One fault after the other, each under all workloads
+    /// Run all workloads under each fault in turn
     All(All),
-    /// The workloads and the faults
+    /// List the workloads and faults
     List,
-    /// Judge a recorded history again
+    /// Check a recorded history again
     Judge {
         workload: String,
-        /// What was written as WORKLOAD.json
+        /// Path of a WORKLOAD.json file from an earlier run
         history: PathBuf,
     },
 }
 
 #[derive(Args)]
 struct All {
-    /// Until this time has passed; without it, each fault once
+    /// Keep running for this many minutes [default: run each fault once]
     #[arg(long)]
     minutes: Option<u64>,
-    /// Decides the faults' choices and the clients'
+    /// Random seed for fault targets and client operations
     #[arg(long)]
     seed: Option<u64>,
-    /// Only these; `jepsen list` has them
+    /// Comma-separated faults to run (see `jepsen list`) [default: all]
     #[arg(long, value_delimiter = ',')]
     faults: Vec<String>,
-    /// Only these; `jepsen list` has them
+    /// Comma-separated workloads to run (see `jepsen list`) [default: all]
     #[arg(long, value_delimiter = ',')]
     workloads: Vec<String>,
-    /// How many servers the cluster gets
+    /// Number of servers in the test cluster
     #[arg(long, default_value_t = 3)]
     servers: usize,
-    /// How many nodes the cluster gets
+    /// Number of nodes in the test cluster
     #[arg(long, default_value_t = 2)]
     nodes: usize,
-    /// Where histories and pages are written
+    /// Directory for histories and HTML reports
     #[arg(long, default_value = "jepsen-results")]
     output: PathBuf,
-    /// Your own cluster instead of one that is started here: nothing is done to it but the workloads' requests
+    /// Run the workloads against the cluster in this kubeconfig instead of starting one. No faults are injected
     #[arg(long, conflicts_with_all = ["faults", "servers", "nodes"])]
     kubeconfig: Option<PathBuf>,
-    /// The context of that kubeconfig [default: current-context]
+    /// Kubeconfig context to use [default: current-context]
     #[arg(long, requires = "kubeconfig")]
     context: Option<String>,
-    /// That cluster's servers, HOST:PORT[,HOST:PORT...]; without it, the one that the kubeconfig names
+    /// API server addresses, as HOST:PORT[,HOST:PORT...] [default: the server in the kubeconfig]
     #[arg(long, value_delimiter = ',', requires = "kubeconfig")]
     server: Vec<String>,
 }
@@ -130,7 +131,7 @@ fn check_history(name: &str, path: &Path) -> Result<ExitCode> {
     Ok(exit_code(&[verdict]))
 }
 
-/// The named ones, or all.
+/// Returns the named workloads, or all workloads if `names` is empty.
 fn workloads(names: &[String]) -> Result<Vec<Arc<dyn Workload>>> {
     let mut all = workload::all();
     for name in names {
@@ -158,7 +159,8 @@ fn faults(names: &[String]) -> Result<Vec<&'static Fault>> {
     Ok(fault::ALL.iter().filter(is_wanted).collect())
 }
 
-/// The product beside this program, or as a release build made by the scripts: then this begins again, told of it.
+/// Ensures that a `trireme` binary is available. If there is none next to this executable, builds a release binary and
+/// re-executes this process with `TRIREME_BINARY` set.
 fn ensure_trireme_binary() -> Result<()> {
     if e2e::cluster::trireme().is_ok() {
         return Ok(());
@@ -185,7 +187,7 @@ fn ensure_trireme_binary() -> Result<()> {
     Err(error).context("failed to re-execute jepsen")
 }
 
-/// What is said and written of each round.
+/// Collects, prints and saves the results of each round.
 struct Report<'a> {
     output: &'a Path,
     rounds: Vec<(String, String)>,
@@ -193,7 +195,7 @@ struct Report<'a> {
 }
 
 impl Report<'_> {
-    /// Prints a round's verdicts and writes it down; with the machines' logs where something was wrong.
+    /// Prints a round's verdicts and saves its report. Also saves the machines' logs if a verdict is invalid.
     fn add(&mut self, round: Round, logs: Option<&Path>) -> Result<()> {
         for results in &round.tried {
             println!(
@@ -317,7 +319,7 @@ fn run_on_local_cluster(
         if end.is_none() {
             break;
         }
-        // Only a new cluster could be upgraded once more.
+        // A cluster can be upgraded only once.
         faults.retain(|fault| fault.name != "upgrade");
         faults.shuffle(random);
     }
@@ -334,7 +336,7 @@ fn run_on_existing_cluster(
     report: &mut Report,
 ) -> Result<()> {
     let access = Kubeconfig::load(kubeconfig)?.select(options.context.as_deref())?;
-    // An exec plugin fails or prompts now, not within a workload.
+    // Fetch credentials up front, so that an exec plugin fails or prompts before the workloads start.
     runtime.block_on(access.credentials().headers())?;
     let servers = cluster::targets_of(&access, &options.server)?;
     loop {

@@ -1,5 +1,5 @@
-//! Histories to look at: a page for each round, with what every operation took, what came of it and when the fault was, and
-//! one that lists them.
+//! HTML reports: a latency chart for each round that shows operation outcomes and the fault window, and an index of all
+//! rounds.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -15,7 +15,7 @@ use crate::workload::Verdict;
 
 const WIDTH: u64 = 1_000;
 const HEIGHT: u64 = 140;
-/// The scale goes from a tenth of a millisecond to ten seconds, ten times more with each of these.
+/// Number of decades on the logarithmic latency axis, which spans 0.1 ms to 10 s.
 const DECADES: u64 = 5;
 const MIN_LATENCY_NS: f64 = 100_000.0;
 
@@ -46,11 +46,11 @@ fn verdict(verdict: &Verdict) -> String {
     format!("<span class={class}>{class}</span> {}", escape(text))
 }
 
-/// What each operation took, over time; the fault's time is shaded.
+/// Renders an SVG chart of operation latency over time, with the fault window shaded.
 fn chart(events: &[Event]) -> String {
     let end = events.last().map_or(1, |event| event.time_ns.max(1));
     let x = |time_ns: u64| time_ns * WIDTH / end;
-    // Of each outcome, the places that have a mark: a page does not grow with the history.
+    // Deduplicate points per outcome, so that the page size does not grow with the history.
     let mut marks: [BTreeSet<(u64, u64)>; 3] = Default::default();
     for operation in history::operations(events).into_values().flatten() {
         let kind = match operation.outcome {
@@ -114,10 +114,10 @@ fn section(tried: &WorkloadResult) -> String {
     text
 }
 
-/// Writes a round's histories and its page; answers the folder's name.
+/// Writes a round's histories and HTML report. Returns the name of the round's directory.
 ///
 /// # Errors
-/// When the disk does not take them.
+/// Fails if a file cannot be written.
 pub fn write_round(output: &Path, number: usize, round: &Round) -> Result<String> {
     let name = format!("{number:03}-{}", round.fault);
     let folder = output.join(&name);
@@ -146,12 +146,12 @@ pub fn write_round(output: &Path, number: usize, round: &Round) -> Result<String
     Ok(name)
 }
 
-/// Keeps the ends of the machines' logs beside a round, for whoever asks why.
+/// Copies the tail of each machine's log into a round's directory for debugging.
 ///
 /// # Errors
-/// When the disk does not take them.
+/// Fails if a log cannot be copied.
 pub fn write_logs(folder: &Path, logs: &Path) -> Result<()> {
-    /// Of each machine.
+    /// Maximum number of bytes saved per machine.
     const MAX_LOG_BYTES: u64 = 8 << 20;
     let to = folder.join("logs");
     std::fs::create_dir_all(&to).with_context(|| format!("failed to create {}", to.display()))?;
@@ -169,10 +169,10 @@ pub fn write_logs(folder: &Path, logs: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Writes the page that lists all rounds so far.
+/// Writes the index page of all rounds so far.
 ///
 /// # Errors
-/// When the disk does not take it.
+/// Fails if the file cannot be written.
 pub fn write_index(output: &Path, rounds: &[(String, String)]) -> Result<()> {
     let rows: String = rounds.iter().map(|(_, row)| row.as_str()).collect();
     let table = format!("<table><tr><th>Fault<th>Workload<th>Verdict</tr>{rows}</table>");
@@ -181,7 +181,7 @@ pub fn write_index(output: &Path, rounds: &[(String, String)]) -> Result<()> {
         .with_context(|| format!("failed to write {}", path.display()))
 }
 
-/// A round's rows in that list.
+/// Renders a round's table rows for the index page.
 pub fn rows(folder: &str, round: &Round) -> String {
     let rows = round.tried.iter().enumerate().map(|(index, tried)| {
         let fault = if index == 0 {

@@ -1,4 +1,4 @@
-//! A round: all workloads run, a fault is done and healed, and each workload's history is judged.
+//! A test round: runs all workloads, injects and heals one fault, and checks each workload's history.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,19 +18,19 @@ use crate::fault::Fault;
 use crate::history::{Event, Recorder, Type};
 use crate::workload::{self, Verdict, Worker, Workload};
 
-/// Before a fault, and after it is healed.
+/// Time that workloads run before the fault is injected. `COOLDOWN` is the time after it is healed.
 const WARMUP: Duration = Duration::from_secs(3);
 const COOLDOWN: Duration = Duration::from_secs(4);
-/// A round in which we do nothing to the cluster.
+/// Duration of a round without fault injection.
 pub const NO_FAULT_DURATION: Duration = Duration::from_secs(15);
-/// While a fault lasts that a majority survives, some client's write is done at least so often: several elections on a
-/// loaded machine.
+/// Longest allowed gap between successful writes during a fault that leaves a quorum. It allows for several elections
+/// on a loaded host.
 const MAX_WRITE_GAP: Duration = Duration::from_secs(5);
-/// After a fault is healed, every server answers within this.
+/// Time within which every server must respond after a fault is healed.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Set by Ctrl-C: what runs ends early, and is cleaned up.
+/// Flag set by Ctrl-C. The current round then ends early and cleans up.
 #[derive(Clone, Default)]
 pub struct Interrupted(Arc<AtomicBool>);
 
@@ -43,7 +43,7 @@ impl Interrupted {
         self.0.load(Ordering::SeqCst)
     }
 
-    /// Until the time has passed or all is to end.
+    /// Sleeps for `length`, or until interrupted.
     pub fn sleep(&self, length: Duration) {
         let end = Instant::now() + length;
         while !self.is_set() && Instant::now() < end {
@@ -52,7 +52,7 @@ impl Interrupted {
     }
 }
 
-/// What one workload did, and whether that can be true.
+/// The history of one workload and the checker's verdict on it.
 pub struct WorkloadResult {
     pub workload: &'static str,
     pub verdict: Verdict,
@@ -61,17 +61,18 @@ pub struct WorkloadResult {
 
 pub struct Round {
     pub fault: &'static str,
-    /// To which machine.
+    /// Description of the fault's target.
     pub what: String,
     pub tried: Vec<WorkloadResult>,
 }
 
-/// Runs workloads against servers, and does something meanwhile.
+/// Runs workloads against `servers` while `meanwhile` executes.
 ///
-/// `meanwhile` gets a function that writes what it does into the histories, and answers what it did.
+/// `meanwhile` receives a function that records fault events in the histories, and returns a description of what it
+/// did.
 ///
 /// # Errors
-/// When the cluster does not let the workloads be prepared, or `meanwhile` fails.
+/// Fails if a workload cannot be prepared or `meanwhile` fails.
 pub fn run(
     runtime: &Runtime,
     servers: &[Server],
@@ -109,7 +110,7 @@ pub fn run(
             is_local,
         }
     };
-    // The histories begin together, when everything is there.
+    // Start all histories together, after every workload is prepared.
     let mut running = Vec::new();
     for (workload, namespace) in prepared {
         let (recorder, mut clients) = (Recorder::default(), JoinSet::new());
@@ -142,7 +143,7 @@ pub fn run(
                 panicked |= client.is_err();
             }
             working.finish(last).await;
-            // What it made is of no use any more; a cluster that cannot delete it now will keep it.
+            // Delete the workload's namespace on a best-effort basis.
             let path = format!("/api/v1/namespaces/{namespace}");
             let mut client = Client::new(servers[0].clone());
             let _ = client
@@ -164,10 +165,10 @@ pub fn run(
     Ok((done?, tried))
 }
 
-/// Does a fault to machines of this one under workloads; `None` where it cannot be done here.
+/// Runs workloads on a local cluster while injecting `fault`. Returns `None` if the fault is unsupported on this host.
 ///
 /// # Errors
-/// When it could not be done or healed: then the cluster is of no further use.
+/// Fails if the fault cannot be injected or healed. The cluster is then unusable.
 pub fn with_fault(
     runtime: &Runtime,
     machines: &Machines,
@@ -222,7 +223,7 @@ fn without_history(workload: &'static str, verdict: Verdict) -> WorkloadResult {
     }
 }
 
-/// Every server answers reads that go through the leader.
+/// Checks that every server serves linearizable reads again.
 fn check_recovery(runtime: &Runtime, servers: &[Server]) -> Verdict {
     let begin = Instant::now();
     for server in servers {
@@ -252,7 +253,7 @@ fn check_recovery(runtime: &Runtime, servers: &[Server]) -> Verdict {
     ))
 }
 
-/// The longest time in which no client's write was done, while the fault lasted.
+/// Checks the longest gap between successful writes during the fault.
 fn check_availability(events: &[Event]) -> Verdict {
     let fault = |f: &str| {
         let found = events

@@ -1,5 +1,5 @@
-//! What clients do, and what must be true of their answers. A workload works in a namespace of its own over plain REST, so
-//! that it runs against any cluster; it judges a history alone, also one that was read from a file.
+//! Client workloads and their consistency checks. Each workload uses plain REST in its own namespace, so it runs
+//! against any cluster. Its check depends only on the history, which can also be loaded from a file.
 
 mod append;
 mod counter;
@@ -24,13 +24,13 @@ use tokio_util::sync::CancellationToken;
 use crate::api::{Client, Server};
 use crate::history::{Event, Process, Recorder};
 
-/// Of a client between two operations, in the mean: enough for a hundred a second, and the cluster's own work has its
-/// share of a small machine.
+/// Mean pause between a client's operations. It yields about 100 operations per second and leaves CPU for the cluster
+/// on a small host.
 const MEAN_PAUSE: Duration = Duration::from_millis(40);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// With what it rests on.
+    /// The history is consistent. Contains a summary of what was checked.
     Valid(String),
     /// The checker gave up, or there was nothing to check.
     Unknown(String),
@@ -47,23 +47,23 @@ impl fmt::Display for Verdict {
     }
 }
 
-/// A client's place in a workload.
+/// The state of one client in a workload.
 pub struct Worker {
     pub number: usize,
     pub client: Client,
     pub process: Process,
     pub random: ChaCha8Rng,
-    /// All servers, for clients that go from one to the other.
+    /// All API servers, for clients that switch between them.
     pub servers: Arc<Vec<Server>>,
     pub namespace: String,
-    /// The workload ends.
+    /// Cancelled when the workload should stop.
     pub ended: CancellationToken,
-    /// Whether the cluster's pods run on this machine.
+    /// True if the cluster's pods run on this host.
     pub is_local: bool,
 }
 
 impl Worker {
-    /// Between operations; false when the workload ends.
+    /// Pauses between operations. Returns false once the workload should stop.
     pub async fn pause_between_operations(&mut self) -> bool {
         let pause = self.random.random_range(0..2 * MEAN_PAUSE.as_millis());
         self.sleep_unless_stopped(Duration::from_millis(u64::try_from(pause).unwrap_or(0)))
@@ -96,28 +96,28 @@ impl Worker {
 pub trait Workload: Send + Sync {
     fn name(&self) -> &'static str;
 
-    /// In a line, for `jepsen list`.
+    /// Returns a one-line description for `jepsen list`.
     fn about(&self) -> &'static str;
 
-    /// Whether it looks at the pods' own processes: then the nodes have to be on this machine.
+    /// Returns true if the workload inspects pod processes, which requires the nodes to run on this host.
     fn is_local(&self) -> bool {
         false
     }
 
-    /// Clients at a time; they are spread over the servers.
+    /// Returns the number of concurrent clients. They are spread across the servers.
     fn clients(&self) -> usize {
         5
     }
 
-    /// Makes what it needs, before any client works. The namespace is there.
+    /// Creates the workload's objects before any client starts. The namespace already exists.
     async fn prepare(&self, _client: &mut Client, _namespace: &str) -> Result<()> {
         Ok(())
     }
 
-    /// Works until the workload ends.
+    /// Runs one client until the workload is stopped.
     async fn work(&self, worker: Worker);
 
-    /// Reads what there is in the end, when all faults are healed.
+    /// Performs the final reads, after all faults are healed.
     async fn finish(&self, _worker: Worker) {}
 
     fn judge(&self, events: &[Event]) -> Verdict;
@@ -136,14 +136,14 @@ pub fn all() -> Vec<Arc<dyn Workload>> {
     ]
 }
 
-/// Makes the namespace that a workload works in.
+/// Creates the workload's namespace and prepares the workload.
 pub async fn prepare(workload: &dyn Workload, client: &mut Client, namespace: &str) -> Result<()> {
     let object = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": namespace}});
     client.ensure("/api/v1/namespaces", &object).await?;
     workload.prepare(client, namespace).await
 }
 
-/// What a verdict rests on, in words.
+/// Returns a summary of operation outcomes for the verdict.
 fn summarize(events: &[Event]) -> String {
     use crate::history::Type;
     let count = |kind| events.iter().filter(|event| event.kind == kind).count();

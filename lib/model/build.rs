@@ -1,7 +1,8 @@
-//! Takes what Kubernetes says about its types out of the sources of crate k8s-openapi, for `src/openapi/definitions.rs`.
+//! Extracts the Kubernetes OpenAPI definitions from the sources of the k8s-openapi crate, for
+//! `src/openapi/definitions.rs`.
 //!
-//! The crate offers the same as code (its feature `schemars`), which takes longer to compile than all else in it. The
-//! sentences are Kubernetes' own, so they are not kept here.
+//! The crate's `schemars` feature provides the same data, but takes longer to compile than the rest of the crate. The
+//! descriptions are Kubernetes' own text, so they are not checked in here.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -10,20 +11,20 @@ use std::process::Command;
 
 type Outcome<T> = Result<T, Box<dyn Error>>;
 
-/// The level of Kubernetes that the workspace's manifest asks the crate for.
+/// The Kubernetes version that the workspace manifest selects in k8s-openapi.
 const KUBERNETES_VERSION: &str = "v1_36";
 
-/// The types that the API has; those that they refer to come with them.
+/// Tables of the API's types. Types that they reference are included transitively.
 const TYPES: [&str; 3] = [
     "src/schema/types.txt",
     "src/schema/apiextensions.txt",
     "src/schema/apiregistration.txt",
 ];
-/// The one that has no row there, as it is whatever a client sends.
+/// The only type without an entry in those tables, because a patch body has no fixed structure.
 const PATCH: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.Patch";
 
 fn main() -> Outcome<()> {
-    // The crate is named by `links`, so cargo also runs this when its version changes.
+    // k8s-openapi declares `links`, so cargo also reruns this script when its version changes.
     println!("cargo:rerun-if-changed=build.rs");
     let mut types = String::new();
     for file in TYPES {
@@ -59,8 +60,8 @@ fn main() -> Outcome<()> {
     Ok(())
 }
 
-/// Where cargo has the crate's sources: its cache, or a folder of vendored ones. It is asked about a package that needs
-/// nothing else, since not all that the workspace names has to be on this machine.
+/// Returns the directory of the k8s-openapi sources, in cargo's cache or a vendor directory. Runs `cargo metadata` on a
+/// probe package with no other dependencies, because some workspace dependencies may not have been downloaded.
 fn package_dir(out: &Path) -> Outcome<PathBuf> {
     let probe = out.join("probe");
     std::fs::create_dir_all(probe.join("src"))?;
@@ -91,12 +92,12 @@ fn package_dir(out: &Path) -> Outcome<PathBuf> {
         })
 }
 
-/// The crate's modules, read.
+/// Index of the k8s-openapi source files.
 #[derive(Default)]
 struct Sources {
-    /// Path of a Rust type to the name of its definition.
+    /// Maps the path of a Rust type to its OpenAPI definition name.
     names: BTreeMap<String, String>,
-    /// Name of a definition to the code that makes its schema.
+    /// Maps a definition name to the source code that builds its schema.
     schemas: BTreeMap<String, String>,
 }
 
@@ -130,12 +131,12 @@ impl Sources {
     }
 }
 
-/// Reads the argument of `json_schema!`: JSON with commas behind last members, and with code where a schema refers to
+/// Parser for the argument of `json_schema!`: JSON with trailing commas, and with Rust code where one schema references
 /// another.
 struct Schema<'a, 'o> {
     rest: &'a str,
     names: &'a BTreeMap<String, String>,
-    /// Definitions that were referred to.
+    /// Referenced definitions that remain to be processed.
     pending: &'o mut Vec<&'a str>,
 }
 
@@ -205,7 +206,7 @@ impl<'a> Schema<'a, '_> {
         Ok(())
     }
 
-    /// A literal; Rust escapes what JSON escapes, and in the same way, but for single quotes.
+    /// Parses a string literal. Rust and JSON escapes are the same, except for single quotes.
     fn string(&mut self) -> Outcome<String> {
         self.expect_token("\"")?;
         let mut escaped = false;
@@ -221,7 +222,7 @@ impl<'a> Schema<'a, '_> {
         Ok(format!("\"{}\"", text.replace("\\'", "'")))
     }
 
-    /// `subschema_for::<Type>()`, perhaps in a block that adds a description.
+    /// Parses `subschema_for::<Type>()`, optionally inside a block that adds a description.
     fn reference(&mut self) -> Outcome<String> {
         let block = self.rest.starts_with("({");
         let bracketed = self.rest.starts_with('(');

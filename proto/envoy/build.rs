@@ -1,4 +1,4 @@
-//! Makes types of `envoy.txt` and `others.txt`.
+//! Build script: generates the Envoy protobuf types from the schema tables `envoy.txt` and `others.txt`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
@@ -33,7 +33,7 @@ fn main() -> BuildResult<()> {
     Ok(())
 }
 
-/// A message, an enum or a service, with its lines.
+/// A message, enum or service, with the lines of its body.
 struct Definition<'a> {
     package: &'a str,
     kind: &'a str,
@@ -42,7 +42,7 @@ struct Definition<'a> {
 }
 
 struct Table<'a> {
-    /// What holds another comes before it.
+    /// All definitions. A containing message precedes its nested types.
     definitions: Vec<Definition<'a>>,
     messages: BTreeSet<String>,
     enums: BTreeSet<String>,
@@ -82,7 +82,7 @@ impl<'a> Table<'a> {
         })
     }
 
-    /// One file a package, each importing all others.
+    /// Builds one file descriptor per package, each importing all the others.
     fn descriptors(&self) -> BuildResult<FileDescriptorSet> {
         let mut files: BTreeMap<&str, FileDescriptorProto> = BTreeMap::new();
         for each in &self.definitions {
@@ -148,7 +148,7 @@ impl<'a> Table<'a> {
             if let ["of", oneof, ..] = marks {
                 field.oneof_index = Some(oneof_index(&mut message, oneof)?);
             } else if field.label() == Label::Optional && self.is_opaque(each.package, kind) {
-                // As with any message, one that is there and empty is not one that is missing.
+                // As for any message field, preserve the difference between empty and absent.
                 field.proto3_optional = Some(true);
                 field.oneof_index = Some(oneof_index(&mut message, &format!("_{name}"))?);
             }
@@ -157,7 +157,8 @@ impl<'a> Table<'a> {
         Ok(message)
     }
 
-    /// Whether it is a message that nothing looks into: its bytes are the same on the wire.
+    /// Returns true if `kind` is a message that the tables do not define. It is represented as bytes, which have the
+    /// same wire format.
     fn is_opaque(&self, package: &str, kind: &str) -> bool {
         let full = qualified_name(package, kind);
         kind.contains(|letter: char| letter == '.' || letter.is_ascii_uppercase())
@@ -194,7 +195,7 @@ impl<'a> Table<'a> {
     }
 }
 
-/// The index of a choice between fields, which is made where it is new.
+/// Returns the index of the named oneof, creating it if necessary.
 fn oneof_index(message: &mut DescriptorProto, name: &str) -> BuildResult<i32> {
     let oneofs = &mut message.oneof_decl;
     let known = oneofs.iter().position(|one| one.name() == name);
@@ -207,7 +208,7 @@ fn oneof_index(message: &mut DescriptorProto, name: &str) -> BuildResult<i32> {
     Ok(i32::try_from(known.unwrap_or(oneofs.len() - 1))?)
 }
 
-/// The entry of a map from strings to what the field holds.
+/// Returns the synthetic entry message of a map field with string keys.
 fn map_entry(name: &str, value: FieldDescriptorProto) -> DescriptorProto {
     let words = name.split('_').map(|word| {
         let (first, rest) = word.split_at(word.len().min(1));
@@ -282,7 +283,7 @@ fn service(each: &Definition) -> BuildResult<ServiceDescriptorProto> {
     Ok(descriptor)
 }
 
-/// The message of that name, which may lie in others.
+/// Returns the message with this name, which may be nested.
 fn find_message<'m>(
     messages: &'m mut [DescriptorProto],
     name: &str,
@@ -298,7 +299,7 @@ fn find_message<'m>(
     }
 }
 
-/// A type that begins with a capital is of the same package.
+/// Returns the fully qualified name of a type. A name that starts with a capital letter is in the same package.
 fn qualified_name(package: &str, kind: &str) -> String {
     if kind.starts_with(|first: char| first.is_ascii_uppercase()) {
         format!(".{package}.{kind}")

@@ -1,4 +1,4 @@
-//! Lists the page's files, so that the program has every one of them.
+//! Build script: lists the dashboard's static files so that all of them are embedded in the binary.
 
 use std::fmt::Write as _;
 use std::path::Path;

@@ -1,8 +1,8 @@
-//! A client's host: reads and compare-and-swaps, on ConfigMaps through the API and on raw keys
-//! through transactions, one at a time.
+//! A simulated client that performs sequential reads and compare-and-swaps, on ConfigMaps through the API and on raw
+//! keys through transactions.
 //!
-//! Every value is written once at most, so that a comparison of revisions is one of values. Keys
-//! change with time: no key's history grows long, and none that crosses many unknown outcomes.
+//! Each value is written at most once, so comparing revisions is equivalent to comparing values. The keys are rotated
+//! over time, so that no key has a long history or many operations with unknown outcomes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,37 +20,37 @@ use crate::record::Record;
 use crate::server::RAW_PREFIX;
 use crate::sim::Exit;
 
-/// Where ConfigMaps are stored.
+/// Storage key prefix of the ConfigMaps.
 pub const CONFIG_MAP_PREFIX: &str = "/registry/configmaps/default/";
 pub const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
-/// After this an outcome is unknown.
+/// Request timeout, after which the outcome is unknown.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(2_000);
-/// Between a failure and the next attempt, on another server.
+/// Maximum backoff between a failure and the next attempt on another server.
 const RETRY_BACKOFF_MS: u64 = 50;
-/// How long the same keys are used.
+/// How long one set of keys is used before it is rotated.
 const KEY_ROTATION_MS: u64 = 3_000;
-/// Of each kind, in one era.
+/// Number of keys of each kind in use at a time.
 const KEYS: u64 = 3;
 
 pub struct Client {
     pub id: u64,
     pub servers: u64,
     pub seed: u64,
-    /// Longest pause between two operations.
+    /// Maximum think time between two operations.
     pub think_ms: u64,
     pub record: Record,
     pub stop: Arc<AtomicBool>,
 }
 
-/// What was last seen of a key: value and revision, `None` for absent.
+/// The last observed value and revision of each key, or `None` if the key was absent.
 type ObservedValues = BTreeMap<String, Option<(u64, u64)>>;
 
-/// How an operation ended, with what is then known of the key.
+/// The result of an operation, and what it revealed about the key.
 struct OperationResponse {
     outcome: Outcome,
     revision: Option<u64>,
     observed: Option<Option<(u64, u64)>>,
-    /// It was refused, with the words that a disk is full.
+    /// True if the operation was rejected because a disk is full.
     disk_full: bool,
 }
 
@@ -182,7 +182,7 @@ async fn raw_operation(
             })
         }
         (409, _) => OperationResponse::only(Outcome::Mismatch),
-        // The server says that it surely did nothing; the checker holds it to that.
+        // The server guarantees that the operation had no effect, and the checker verifies that.
         (503, _) => OperationResponse {
             disk_full: body.starts_with("disk full"),
             ..OperationResponse::only(Outcome::Failed)
@@ -191,7 +191,7 @@ async fn raw_operation(
     }
 }
 
-/// Value and revision of a ConfigMap.
+/// Returns the value and revision of a ConfigMap.
 pub fn config_map(object: &Value) -> Option<(u64, u64)> {
     let value = object["data"]["value"].as_str()?.parse().ok()?;
     let revision = object["metadata"]["resourceVersion"]
@@ -201,7 +201,7 @@ pub fn config_map(object: &Value) -> Option<(u64, u64)> {
     Some((value, revision))
 }
 
-/// Whether a Status' message has these words.
+/// Returns true if the message of a Status contains the given text.
 fn message_contains(status: &Value, text: &str) -> bool {
     let message = status["message"].as_str();
     message.is_some_and(|message| message.contains(text))
@@ -245,7 +245,7 @@ async fn config_map_operation(
         (200 | 201, Action::CompareAndSwap { new, .. }) => {
             let found = config_map(&body);
             OperationResponse {
-                // A deletion is answered by a Status, which has no revision.
+                // The response to a deletion is a Status, which has no revision.
                 revision: found.map(|(_, revision)| revision),
                 observed: match new {
                     Some(_) => found.map(Some),
@@ -258,7 +258,7 @@ async fn config_map_operation(
             OperationResponse::read(Some(found))
         }),
         (404, Action::Read) => OperationResponse::read(None),
-        // The namespace is not there yet: says nothing about the key.
+        // The namespace does not exist yet, so this reveals nothing about the key.
         (404, Action::CompareAndSwap { expected: None, .. }) => {
             OperationResponse::only(Outcome::Failed)
         }

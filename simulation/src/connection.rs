@@ -1,4 +1,4 @@
-//! HTTP/1.1 from a client's host to a server, over the simulated network.
+//! HTTP/1.1 client connection from a simulated client to a server, over the simulated network.
 
 use std::time::Duration;
 
@@ -13,15 +13,15 @@ use crate::machine::name;
 use crate::server::API_PORT;
 use crate::sim::TcpStream;
 
-/// Making a connection.
+/// Timeout for establishing a connection.
 const DIAL_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// Why there is no answer.
+/// The reason why a request got no response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Failure {
-    /// The request never left.
+    /// The request was never sent.
     NotSent,
-    /// It may have arrived.
+    /// The request may have reached the server.
     Lost,
 }
 
@@ -59,7 +59,7 @@ impl Connection {
         Some(sender)
     }
 
-    /// The head of the answer; its body is still to come.
+    /// Sends a request and returns the response once its headers arrive, so that the body can be streamed.
     pub async fn open(
         &mut self,
         server: u64,
@@ -79,7 +79,7 @@ impl Connection {
         }
     }
 
-    /// The whole answer.
+    /// Sends a request and returns the status code and the complete body.
     pub async fn send(
         &mut self,
         server: u64,
@@ -101,7 +101,7 @@ impl Connection {
 pub fn request(method: &str, path: &str, body: Option<&serde_json::Value>) -> Request<Full<Bytes>> {
     let body = body.map_or_else(Bytes::new, |body| Bytes::from(body.to_string()));
     let mut request = Request::new(Full::new(body));
-    // Methods and paths are ours; a malformed one would be answered as such.
+    // Methods and paths come from the simulator itself. A malformed one would show up as an error response.
     *request.method_mut() = method.parse().unwrap_or_default();
     *request.uri_mut() = path.parse().unwrap_or_default();
     let headers = request.headers_mut();

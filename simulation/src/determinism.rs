@@ -1,22 +1,22 @@
-//! The C library's entropy and clocks, replaced: in a world, the seed decides both.
+//! Overrides the C library's entropy and clocks, so that the seed determines both during a simulation.
 //!
-//! Rust's standard library, ring, rand, uuid and jiff all end in `getrandom`, `clock_gettime` or
-//! `syscall`. This binary defines those three; outside of a world they ask the kernel. A runtime that has nothing to do ends
-//! there, too: it waits on a futex ([`sim::wait`]).
+//! Rust's standard library, ring, rand, uuid and jiff all end up calling `getrandom`, `clock_gettime` or `syscall`.
+//! This binary defines those three symbols, which forward to the kernel outside a simulation. An idle runtime also
+//! reaches `syscall`, when it waits on a futex ([`sim::wait`]).
 
 use std::ffi::{c_int, c_long, c_uint, c_void};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use crate::sim;
 
-/// What the clock says when a world begins: 2026-01-01T00:00:00Z.
+/// Wall-clock time at the start of a simulation: 2026-01-01T00:00:00Z.
 const EPOCH_SECONDS: u64 = 1_767_225_600;
 
 static SIMULATED: AtomicBool = AtomicBool::new(false);
 static ENTROPY: AtomicU64 = AtomicU64::new(0);
 static ELAPSED_NS: AtomicU64 = AtomicU64::new(0);
 
-/// From now on, this process sees nothing but what the seed decides.
+/// Switches this process to simulated time and to entropy derived from the seed.
 pub fn begin(seed: u64) {
     ENTROPY.store(
         seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) ^ 0x5452_4952_454D_4500,
@@ -25,7 +25,7 @@ pub fn begin(seed: u64) {
     SIMULATED.store(true, Ordering::SeqCst);
 }
 
-/// Moves the world's clock.
+/// Sets the simulated clock.
 pub fn set_elapsed_ns(elapsed_ns: u64) {
     ELAPSED_NS.store(elapsed_ns, Ordering::Relaxed);
 }
@@ -34,7 +34,7 @@ pub fn elapsed_ns() -> u64 {
     ELAPSED_NS.load(Ordering::Relaxed)
 }
 
-/// What the world's clock shows when a program's says this.
+/// Converts an absolute time from `clock_gettime` to nanoseconds since the start of the simulation.
 pub fn elapsed_at(time: &libc::timespec) -> u64 {
     (time.tv_sec as u64).saturating_sub(EPOCH_SECONDS) * 1_000_000_000 + time.tv_nsec as u64
 }
@@ -43,7 +43,7 @@ fn simulated() -> bool {
     SIMULATED.load(Ordering::Relaxed)
 }
 
-/// SplitMix64.
+/// Returns the next pseudorandom number (SplitMix64).
 fn entropy() -> u64 {
     const STEP: u64 = 0x9E37_79B9_7F4A_7C15;
     let mut z = ENTROPY
@@ -57,44 +57,48 @@ fn entropy() -> u64 {
 /// # Safety
 /// `buffer` must be writable for `length` bytes.
 unsafe fn fill(buffer: *mut c_void, length: usize) {
-    // SAFETY: promised by the caller.
+    // SAFETY: the caller guarantees that the buffer is writable for `length` bytes.
     let bytes = unsafe { std::slice::from_raw_parts_mut(buffer.cast::<u8>(), length) };
     for chunk in bytes.chunks_mut(8) {
         chunk.copy_from_slice(&entropy().to_le_bytes()[..chunk.len()]);
     }
 }
 
+/// Makes a raw system call.
+///
 /// # Safety
-/// As the kernel's.
+/// The arguments must be valid for the system call.
 unsafe fn raw_syscall(number: c_long, a: [c_long; 6]) -> c_long {
     let result: c_long;
     #[cfg(target_arch = "x86_64")]
-    // SAFETY: Linux' calling convention; what the arguments do is the caller's promise.
+    // SAFETY: this follows the Linux system call convention, and the caller guarantees valid arguments.
     unsafe {
         std::arch::asm!("syscall", inlateout("rax") number => result,
             in("rdi") a[0], in("rsi") a[1], in("rdx") a[2], in("r10") a[3], in("r8") a[4], in("r9") a[5],
             lateout("rcx") _, lateout("r11") _, options(nostack));
     }
     #[cfg(target_arch = "aarch64")]
-    // SAFETY: as above.
+    // SAFETY: this follows the Linux system call convention, and the caller guarantees valid arguments.
     unsafe {
         std::arch::asm!("svc 0", in("x8") number, inlateout("x0") a[0] => result,
             in("x1") a[1], in("x2") a[2], in("x3") a[3], in("x4") a[4], in("x5") a[5], options(nostack));
     }
     if (-4095..0).contains(&result) {
-        // SAFETY: the calling thread's own errno.
+        // SAFETY: the pointer refers to the calling thread's own `errno`.
         unsafe { *libc::__errno_location() = -result as c_int };
         return -1;
     }
     result
 }
 
+/// Replaces the C library's `getrandom`.
+///
 /// # Safety
-/// As the C library's.
+/// The requirements of the C library's function apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn getrandom(buffer: *mut c_void, length: usize, flags: c_uint) -> isize {
     if simulated() {
-        // SAFETY: the caller's buffer.
+        // SAFETY: the caller guarantees that the buffer is writable.
         unsafe { fill(buffer, length) };
         return length as isize;
     }
@@ -106,24 +110,26 @@ pub unsafe extern "C" fn getrandom(buffer: *mut c_void, length: usize, flags: c_
         0,
         0,
     ];
-    // SAFETY: the caller's arguments, unchanged.
+    // SAFETY: the caller's arguments are forwarded unchanged.
     unsafe { raw_syscall(libc::SYS_getrandom, arguments) as isize }
 }
 
+/// Replaces the C library's `clock_gettime`.
+///
 /// # Safety
-/// As the C library's.
+/// The requirements of the C library's function apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn clock_gettime(clock: c_int, time: *mut libc::timespec) -> c_int {
     if simulated() {
         let now_ns = elapsed_ns();
-        // SAFETY: the caller's place for the answer.
+        // SAFETY: the caller guarantees that `time` is writable.
         unsafe {
             (*time).tv_sec = (EPOCH_SECONDS + now_ns / 1_000_000_000) as libc::time_t;
             (*time).tv_nsec = (now_ns % 1_000_000_000) as c_long;
         }
         return 0;
     }
-    // SAFETY: the caller's arguments, unchanged.
+    // SAFETY: the caller's arguments are forwarded unchanged.
     unsafe {
         raw_syscall(
             libc::SYS_clock_gettime,
@@ -132,8 +138,11 @@ pub unsafe extern "C" fn clock_gettime(clock: c_int, time: *mut libc::timespec) 
     }
 }
 
+/// Replaces the C library's `syscall`.
+///
 /// # Safety
-/// As the C library's, which is variadic: on both architectures above, six words in registers.
+/// The requirements of the C library's function apply. It is variadic, but on both supported architectures its six
+/// arguments are passed in registers.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn syscall(
     number: c_long,
@@ -145,26 +154,26 @@ pub unsafe extern "C" fn syscall(
     f: c_long,
 ) -> c_long {
     if number == libc::SYS_getrandom && simulated() {
-        // SAFETY: the caller's buffer.
+        // SAFETY: the caller guarantees that the buffer is writable.
         unsafe { fill(a as *mut c_void, b as usize) };
         return b;
     }
     if number == libc::SYS_futex && simulated() {
-        // SAFETY: the caller's fourth argument is the time that it waits for, or null.
+        // SAFETY: the fourth argument of a futex wait is a pointer to its timeout, or null.
         let result = unsafe { sim::wait(b as c_int, d as *const libc::timespec) };
         if let Some(result) = result {
             return result;
         }
     }
-    // SAFETY: the caller's arguments, unchanged.
+    // SAFETY: the caller's arguments are forwarded unchanged.
     unsafe { raw_syscall(number, [a, b, c, d, e, f]) }
 }
 
-/// To be called in a child before it executes: the same addresses in every run, for some hashes are
-/// seeded from addresses.
+/// Disables address space layout randomization, because some hashers are seeded from addresses. Call it in a child
+/// process before `exec`.
 pub fn disable_aslr() -> std::io::Result<()> {
     const ADDR_NO_RANDOMIZE: libc::c_ulong = 0x0004_0000;
-    // SAFETY: changes nothing but how this process is laid out when it next executes.
+    // SAFETY: this affects only the memory layout of the process after its next `exec`.
     match unsafe { libc::personality(ADDR_NO_RANDOMIZE) } {
         -1 => Err(std::io::Error::last_os_error()),
         _ => Ok(()),

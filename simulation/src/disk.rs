@@ -1,8 +1,8 @@
-//! A server's disk: volatile until synced, and a crash leaves a prefix of what was not. It stalls, is slow, and
-//! runs full: then a write that does not fit fails.
+//! A simulated disk. Writes are volatile until synced, and a crash keeps a prefix of the unsynced ones. The disk can
+//! stall, slow down or fill up, in which case a write that does not fit fails.
 //!
-//! It keeps, besides the contents, an incremental hash of the state column: cheap enough to compare
-//! servers after every batch that they apply.
+//! It also maintains an incremental hash of the state column, which is cheap enough to compare between servers after
+//! every applied batch.
 
 mod checkpoint;
 
@@ -24,9 +24,9 @@ use twox_hash::XxHash64;
 use crate::determinism;
 use checkpoint::{CheckpointReceiver, SimulatedCheckpoint};
 
-/// Free on a disk that nobody fills.
+/// Free space of a disk without a disk-full fault.
 const FREE_BYTES: u64 = 1 << 40;
-/// A store that is opened makes files of its own first.
+/// Space consumed by the files that a store creates when it opens.
 const OPEN_BYTES: u64 = 64 << 10;
 
 type KeyValueMap = BTreeMap<Bytes, Bytes>;
@@ -119,15 +119,15 @@ fn between<'a>(
     Box::new(pairs.range::<[u8], _>((Bound::Included(start), Bound::Excluded(end))))
 }
 
-/// How a disk behaves.
+/// The performance profile of a disk.
 #[derive(Clone, Copy, Debug)]
 pub struct DiskProfile {
-    /// A sync takes between these.
+    /// Bounds of the sync latency.
     pub sync_min_us: u64,
     pub sync_max_us: u64,
 }
 
-/// Outlives the server's processes.
+/// A simulated disk, which outlives the server's processes.
 pub struct Disk {
     inner: Mutex<Inner>,
 }
@@ -135,29 +135,29 @@ pub struct Disk {
 struct Inner {
     current: Contents,
     durable: Contents,
-    /// Written since `durable`, in order.
+    /// Batches written on top of `durable`, in order.
     unsynced: Vec<Vec<Write>>,
-    /// Batches that are in `durable`, since ever.
+    /// Total number of batches that have been synced.
     synced: u64,
     checkpoint: Option<Arc<SimulatedCheckpoint>>,
     profile: DiskProfile,
     random: ChaCha8Rng,
-    /// Syncs that are under way at this moment of the world, or begin before it, end after it.
+    /// No sync completes before this simulated time.
     stalled_until_ns: u64,
-    /// Until then syncs take so many times as long.
+    /// Until this simulated time, syncs take `slow_factor` times as long.
     slow_until_ns: u64,
     slow_factor: u32,
-    /// Filled by somebody else until then, so that only so much can be written.
+    /// Until this simulated time, the disk is nearly full and only `available_bytes` can be written.
     filled_until_ns: u64,
     available_bytes: u64,
-    /// Writes that failed for want of room.
+    /// Number of writes that failed for lack of space.
     failed_writes: u64,
     installed: u64,
-    /// Releases that do not know it do not open the store on this disk.
+    /// The cluster version that a release must support to open the store on this disk.
     cluster_version: ClusterVersion,
-    /// Checkpoints of other servers that are being received.
+    /// Number of snapshots that are being received from other servers.
     receiving: u64,
-    /// Of those that are there in whole, being installed.
+    /// Number of fully received snapshots that are being installed.
     installing: u64,
 }
 
@@ -170,7 +170,7 @@ impl Inner {
         }
     }
 
-    /// Takes room for so many bytes.
+    /// Allocates space for a write, and fails with `ENOSPC` if it does not fit.
     fn allocate(&mut self, bytes: u64) -> io::Result<()> {
         if determinism::elapsed_ns() >= self.filled_until_ns {
             return Ok(());
@@ -202,7 +202,7 @@ fn bytes_in(pairs: &KeyValueMap) -> u64 {
     bytes.sum::<usize>() as u64
 }
 
-/// What a crash did.
+/// The number of unsynced batches that a crash kept and lost.
 pub struct CrashOutcome {
     pub kept: usize,
     pub lost: usize,
@@ -239,7 +239,7 @@ impl Disk {
             .unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 
-    /// The server's process is gone: of its unsynced batches a prefix is kept.
+    /// Simulates a crash of the server, which keeps a random prefix of the unsynced batches.
     pub fn crash(&self) -> CrashOutcome {
         let mut inner = self.inner();
         let unsynced = std::mem::take(&mut inner.unsynced);
@@ -266,21 +266,21 @@ impl Disk {
         inner.stalled_until_ns = inner.stalled_until_ns.max(until_ns);
     }
 
-    /// Syncs take `factor` times as long.
+    /// Makes syncs take `factor` times as long until the given time.
     pub fn slow(&self, until_ns: u64, factor: u32) {
         let mut inner = self.inner();
         inner.slow_until_ns = until_ns;
         inner.slow_factor = factor;
     }
 
-    /// Somebody else fills the disk, so that `available_bytes` are left.
+    /// Fills the disk until the given time, leaving `available_bytes` free.
     pub fn fill(&self, until_ns: u64, available_bytes: u64) {
         let mut inner = self.inner();
         inner.filled_until_ns = until_ns;
         inner.available_bytes = available_bytes;
     }
 
-    /// Ends what is wrong with it.
+    /// Clears all disk faults.
     pub fn heal(&self) {
         let mut inner = self.inner();
         inner.stalled_until_ns = 0;
@@ -288,32 +288,32 @@ impl Disk {
         inner.filled_until_ns = 0;
     }
 
-    /// Writes that failed for want of room.
+    /// Returns the number of writes that failed for lack of space.
     pub fn failed_writes(&self) -> u64 {
         self.inner().failed_writes
     }
 
-    /// A checkpoint of another server is on its way to it.
+    /// Returns true while a snapshot is being received.
     pub fn is_receiving(&self) -> bool {
         self.inner().receiving > 0
     }
 
-    /// A checkpoint of another server is becoming its state.
+    /// Returns true while a snapshot is being installed.
     pub fn is_installing(&self) -> bool {
         self.inner().installing > 0
     }
 
-    /// Snapshots of other servers that were installed here.
+    /// Returns the number of snapshots that have been installed on this disk.
     pub fn installed(&self) -> u64 {
         self.inner().installed
     }
 
-    /// Hash of the state as it is readable now.
+    /// Returns the hash of the current state, including unsynced writes.
     pub fn state_hash(&self) -> u64 {
         self.inner().current.state_hash
     }
 
-    /// For the last check, without the server.
+    /// Reads the state directly from the disk, for the final check without a server.
     pub fn with_state(&self, read: &mut dyn FnMut(&dyn View)) {
         read(&StateView(&self.inner().current.state));
     }
@@ -332,7 +332,7 @@ impl Disk {
         }
     }
 
-    /// Waits as long as the disk takes for one trip.
+    /// Waits for the duration of one sync, including any stall.
     async fn wait_for_sync(&self) {
         tokio::time::sleep(self.latency()).await;
         loop {
@@ -343,7 +343,7 @@ impl Disk {
             if left == 0 {
                 return;
             }
-            // A stall may be ended early, when the world heals.
+            // Poll, because healing can end a stall early.
             tokio::time::sleep(Duration::from_nanos(left.min(20_000_000))).await;
         }
     }
@@ -361,7 +361,7 @@ impl Disk {
         inner.synced + inner.unsynced.len() as u64
     }
 
-    /// The first `batches` since ever are durable.
+    /// Marks the first `batches` batches ever written as durable.
     fn synced_through(&self, batches: u64) {
         let inner = &mut *self.inner();
         let newly_synced = batches.saturating_sub(inner.synced) as usize;
@@ -374,14 +374,14 @@ impl Disk {
 
 #[derive(Debug, thiserror::Error)]
 pub enum EngineOpenError {
-    /// It was closed to releases that do not know this level.
+    /// The store requires this cluster version, which the release does not support.
     #[error("the store requires cluster version {0}")]
     Newer(ClusterVersion),
     #[error(transparent)]
     Disk(#[from] io::Error),
 }
 
-/// The disk as one process of the server sees it. Lives in that process' runtime.
+/// The storage engine of one server process on a simulated disk. It runs on that process's runtime.
 pub struct SimulatedEngine {
     disk: Arc<Disk>,
     queue: Arc<Queue>,
@@ -395,9 +395,9 @@ struct Queue {
 
 #[derive(Default)]
 struct Pending {
-    /// Some may have been written already, with something that did not wait for the disk.
+    /// The queued writes. An unsynced `write` call may already have taken and written earlier ones.
     writes: Vec<Write>,
-    /// What went wrong with those.
+    /// The error, if an unsynced `write` call failed to write queued writes.
     failed: Option<io::Error>,
     done: Vec<Done>,
 }
@@ -411,8 +411,8 @@ impl Queue {
 }
 
 impl SimulatedEngine {
-    /// Needs the server's runtime. What an earlier process wrote and did not sync is made durable first,
-    /// as RocksDB does.
+    /// Opens the engine; it must be called on the server's runtime. Like RocksDB, it first syncs the unsynced writes of
+    /// the previous process.
     pub fn open(
         disk: Arc<Disk>,
         version: ClusterVersion,
@@ -435,8 +435,8 @@ impl SimulatedEngine {
     }
 }
 
-/// One trip at a time, for everybody who waits when it begins; what is queued meanwhile is not
-/// written before the next.
+/// Runs the group commit loop. Each sync covers the batches that were queued when it started; later ones are not
+/// written until the next sync.
 async fn run_writer(disk: Arc<Disk>, queue: Arc<Queue>) {
     loop {
         let Pending {
@@ -536,7 +536,7 @@ impl Engine for SimulatedEngine {
         tokio::spawn(async move {
             disk.wait_for_sync().await;
             disk.inner().checkpoint = Some(copy.clone());
-            // Durable before anybody is told: a crash may come in between.
+            // The checkpoint is durable before the callback runs, so a crash can happen in between.
             disk.wait_for_sync().await;
             done(Ok(copy));
         });

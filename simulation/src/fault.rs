@@ -1,6 +1,7 @@
-//! What goes wrong in a world: which, how often and for how long is the seed's choice.
+//! Fault injection (the nemesis) for server simulations. The seed determines the kind, frequency and duration of the
+//! faults.
 //!
-//! Faults are numbered, and each draws from a source of its own: left out, it changes no draw of another.
+//! Faults are numbered, and each has its own random number generator, so omitting one does not change the others.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,34 +14,34 @@ use crate::machine::{Machines, name};
 use crate::record::Record;
 use crate::sim::Sim;
 
-/// How long a fault waits for a server to be where it is to be hit.
+/// How long a snapshot crash waits for its server to start receiving or installing a snapshot.
 const SNAPSHOT_CRASH_WINDOW_MS: u64 = 8_000;
-/// A server that ended by itself is started again after this, as by systemd.
+/// Delay before a server that exited is restarted, as systemd would do.
 const RESTART_MS: u64 = 700;
-/// A server whose program is exchanged is away for this long.
+/// Downtime of a server while its binary is replaced with another release.
 const UPGRADE_DOWNTIME_MS: u64 = 300;
-/// A crash of the whole machine, whose kernel says no goodbyes.
+/// Fault kind for a power loss, after which the kernel does not close its connections.
 const POWER_CUT: &str = "power cut";
-/// Where a disk's room is left to: enough for a replica that refuses proposals; for one that takes no entries
-/// either; for a few votes; for nothing.
+/// Free space that a disk-full fault leaves: enough that the replica rejects only proposals; so little that it also
+/// rejects entries; enough for a few votes; none.
 const FREE_SPACE_CHOICES: [u64; 4] = [40 << 20, 10 << 20, 64 << 10, 0];
 
-/// Faults in a world, by how likely each is next.
+/// Relative probability of each kind of fault.
 #[derive(Clone, Copy, Debug)]
 pub struct Weights {
     pub crash: u32,
-    /// The leader loses its disk's attention, then its life, and comes back at once.
+    /// Stall the leader's disk, then crash the leader and restart it immediately.
     pub stall_and_crash_leader: u32,
     pub isolate: u32,
     pub isolate_one_way: u32,
     pub cut_link: u32,
     pub delay: u32,
     pub stall: u32,
-    /// Syncs take many times as long.
+    /// Multiply a disk's sync latency.
     pub slow: u32,
-    /// One disk, or so many that no quorum is left.
+    /// Fill one disk, or enough disks that no quorum remains.
     pub full: u32,
-    /// A follower is away until it needs a snapshot, and crashes while it gets it.
+    /// Keep a follower down until it needs a snapshot, then crash it during the transfer or the install.
     pub crash_in_snapshot: u32,
 }
 
@@ -76,7 +77,7 @@ enum Kind {
     CrashInSnapshot,
 }
 
-/// What is still to come of a fault.
+/// A follow-up action of a fault that is scheduled for later.
 enum Scheduled {
     Crash {
         server: u64,
@@ -85,7 +86,7 @@ enum Scheduled {
     Restart {
         server: u64,
     },
-    /// From now on wait for the moment.
+    /// Start waiting for the server to receive or install a snapshot.
     ArmSnapshotCrash {
         server: u64,
         ambush: SnapshotCrash,
@@ -98,34 +99,34 @@ enum Scheduled {
     },
 }
 
-/// A server to be crashed in a certain moment.
+/// A pending crash that fires when a server handles a snapshot.
 #[derive(Clone, Copy)]
 struct SnapshotCrash {
     until_ms: u64,
-    /// While it installs a snapshot, rather than while it receives it.
+    /// If true, crash during the snapshot install; otherwise during the transfer.
     installing: bool,
     down_ms: u64,
 }
 
 pub struct Faults {
-    /// Each fault's source is made of it and the fault's number.
+    /// Base seed. Each fault's generator is seeded from it and the fault's number.
     pub seed: u64,
-    /// When faults begin.
+    /// Generator for the start times of faults.
     pub timing_random: ChaCha8Rng,
-    /// Of the fault that begins.
+    /// Generator of the current fault.
     random: ChaCha8Rng,
     pub weights: Weights,
-    /// Mean pause between two faults.
+    /// Mean interval between faults.
     pub pause_ms: u64,
-    /// Of a healthy link.
+    /// Latency of a healthy link.
     pub latency: Duration,
-    /// Of a new disk.
+    /// Performance profile of a replacement disk.
     pub disk_profile: DiskProfile,
     /// Names of all hosts.
     pub hosts: Vec<String>,
     pub machines: Machines,
     pub record: Record,
-    /// If not all.
+    /// If set, only the faults with these numbers are injected.
     pub only: Option<BTreeSet<u64>>,
     started: u64,
     next_ms: u64,
@@ -170,7 +171,7 @@ impl Faults {
         self.scheduled.insert((at_ms, self.number), action);
     }
 
-    /// To be called once for every step of the world in which things go wrong.
+    /// Injects the faults that are due. Call it once per simulation step during the fault phase.
     pub fn step(&mut self, now_ms: u64, sim: &mut Sim<'_>) {
         self.fire_snapshot_crashes(now_ms, sim);
         if now_ms >= self.next_ms {
@@ -188,8 +189,8 @@ impl Faults {
         }
     }
 
-    /// To be called once for every step: ends what has lasted long enough, starts again what ended by itself, and wipes
-    /// disks and exchanges programs for the operator.
+    /// Ends expired faults, restarts servers that have exited, and performs requested disk wipes and release changes.
+    /// Call it once per simulation step.
     pub fn supervise(&mut self, now_ms: u64, sim: &mut Sim<'_>) {
         while let Some(entry) = self.scheduled.first_entry()
             && entry.key().0 <= now_ms
@@ -230,7 +231,7 @@ impl Faults {
         }
     }
 
-    /// Crashes servers that are where an ambush waits for them.
+    /// Crashes the servers whose snapshot crash trigger has fired.
     fn fire_snapshot_crashes(&mut self, now_ms: u64, sim: &mut Sim<'_>) {
         for (server, ambush) in self.snapshot_crashes.clone() {
             let triggered = self.machines.disk(server).is_some_and(|disk| {
@@ -254,7 +255,7 @@ impl Faults {
         }
     }
 
-    /// Ends all faults.
+    /// Heals all faults.
     pub fn heal(&mut self, sim: &mut Sim<'_>) {
         self.record.note("fault", "heal all faults");
         for (_, action) in std::mem::take(&mut self.scheduled) {
@@ -354,7 +355,7 @@ impl Faults {
         Kind::Crash
     }
 
-    /// The leader as often as any.
+    /// Picks a target server: the leader with probability 0.5, and otherwise any server.
     fn victim(&mut self) -> u64 {
         let target_leader = self.random.random_bool(0.5);
         let any = self.random.random_range(1..=self.machines.count());
@@ -372,9 +373,9 @@ impl Faults {
         }
     }
 
-    /// From the server to every other host, or back, or both.
+    /// Returns the links from the server to all other hosts, the reverse links, or both.
     fn links_of(&mut self, server: u64, out: bool, back: bool) -> Vec<(String, String)> {
-        // Some victims lose sight of the other servers only, and can still be asked.
+        // In half of the cases only the links to other servers are affected, so clients can still reach the server.
         let servers_only = self.random.random_bool(0.5);
         let me = name(server);
         let mut links = Vec::new();
@@ -515,7 +516,7 @@ impl Faults {
         }
     }
 
-    /// One disk, or so many that no quorum is left, all to the same room.
+    /// Fills one disk, or enough disks that no quorum remains, leaving the same free space on each.
     fn fill(&mut self, now_ms: u64, server: u64) {
         let machines = self.machines.count();
         let count = match self.random.random_range(0..3) {

@@ -1,5 +1,5 @@
-//! Lists ConfigMaps in pages, as clients do: the token of a page goes to whichever server, perhaps so late that it
-//! has expired.
+//! A client that lists ConfigMaps with pagination. It may send a continue token to any server, sometimes after the
+//! token has expired.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,25 +15,25 @@ use crate::connection::{Connection, request};
 use crate::record::Record;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(2_000);
-/// Items on a page; 0: all of them.
+/// Page sizes to choose from. 0 means no limit.
 const LIMITS: [usize; 5] = [0, 0, 2, 5, 20];
-/// Between two looks at whether the world comes to its end.
+/// Interval at which a pause checks whether the simulation is ending.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Failures in a row after which a list is given up.
+/// Number of consecutive failures after which a list is abandoned.
 const MAX_FAILURES: u32 = 5;
 
-/// What a list needs of its surroundings.
+/// The context of a paginated list.
 pub struct Lister<'a> {
     pub name: &'a str,
     pub servers: u64,
-    /// How long what is overwritten can be read: a page asked for later than that meets an expired token.
+    /// History retention. A page that is requested later than this finds its continue token expired.
     pub history: Duration,
     pub record: &'a Record,
-    /// Nobody dawdles once the world comes to its end, and this is less than the greatest number.
+    /// The final revision of the simulation, or `u64::MAX` until it is known. Pauses are skipped once it is set.
     pub last_revision: &'a AtomicU64,
 }
 
-/// A page's items and the token for the next one, or what a refusal offers to go on with.
+/// A page with the continue token for the next one, or a 410 Gone response with its replacement token.
 enum ListResponse {
     Page(Page, Option<String>),
     Expired(Option<String>),
@@ -61,8 +61,8 @@ fn page(body: &Value) -> Option<ListResponse> {
 }
 
 impl Lister<'_> {
-    /// Everything, and the revision that it is of; `None` where no whole list of one revision came about.
-    /// `server` is whom to ask first, and in the end who answered last.
+    /// Lists all ConfigMaps and returns them with their revision, or `None` if no complete, consistent list was
+    /// obtained. `server` is the first server to query, and is updated to the last one used.
     pub async fn list(
         &self,
         connection: &mut Connection,
@@ -118,7 +118,7 @@ impl Lister<'_> {
                     expired = true;
                     token = next;
                 }
-                // Any server can go on.
+                // Any server can continue the list.
                 None => {
                     failures += 1;
                     if failures == MAX_FAILURES {
@@ -138,7 +138,7 @@ impl Lister<'_> {
         found.filter(|(revision, _)| *revision > 0)
     }
 
-    /// Between two pages.
+    /// Pauses between two pages, occasionally long enough for the continue token to expire.
     async fn pause_between_pages(&self, random: &mut ChaCha8Rng) {
         let pause = if random.random_bool(0.1) {
             self.history.mul_f64(random.random_range(0.0..2.0))
@@ -150,7 +150,7 @@ impl Lister<'_> {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-        // Either will do.
+        // Return when the pause is over or the simulation is ending.
         tokio::time::timeout(pause, end).await.ok();
     }
 }

@@ -1,14 +1,17 @@
-//! State and decisions alone: no servers, no network, no time but what is passed in.
+//! Simulation of the state machine, the scheduler and the controllers, without servers, a network or a real clock.
 //!
-//! In: a seed. It makes random commands, which the state machine and a naive model apply; and clusters in which the
-//! real scheduler and controllers work on views that lag, lose, merge and repeat events, with a crash after writes that a run
-//! without crashes made: some by the seed, or each (`--every-crash`).
-//! Out: a trace, and a verdict: store and model agree; rollouts stay within their bounds
-//! at each step, no pod is bound twice, no node overcommitted; everything converges, and then nothing is written.
+//! A seed generates two kinds of test. Random commands are applied to both the state machine and a naive model. The
+//! real scheduler and controllers run in model clusters whose watches lag, drop, coalesce and repeat events. Each
+//! cluster is rerun with a leader crash after some of its writes, chosen by the seed, or after each write
+//! (`--every-crash`).
 //!
-//! [`drive()`] does so with [`WORKLOADS`], which have something to do for every controller that there is: the invariants of
-//! `check/` hold at every moment, counted on nodes where that matters, and the end is the same whatever happened. A seed
-//! has a turn of them. With a planted bug (`trireme_controllers::planted`) it has those that the bug concerns, until it is found.
+//! The result is a trace and a verdict: the store matches the model; rollouts stay within their bounds at every step;
+//! no pod is bound twice; no node is overcommitted; the cluster converges and then writes nothing.
+//!
+//! [`drive()`] runs the [`WORKLOADS`], which together exercise every controller. The invariants of `tests/checkers`
+//! must hold at every step, measured on the nodes where that matters, and the final state must not depend on the
+//! faults. Each seed runs a subset of the workloads. With a planted bug (`trireme_controllers::planted`), it runs the
+//! workloads of the affected controller until the bug is found.
 
 mod action;
 mod daemonset;
@@ -47,15 +50,15 @@ use trireme_state::{Command, Compare, MemoryView, Operation, Transition, Txn};
 use crate::runner::Outcome;
 use drive::{Workload, drive};
 
-/// Stores of a seed, and commands applied to each: comparing looks at every revision from every other.
+/// Number of stores per seed, and of commands applied to each. The comparison is quadratic in the number of revisions.
 const STORES: u64 = 20;
 const COMMANDS: u64 = 80;
-/// Few keys, some with zero bytes and common prefixes, so that they meet.
+/// A small set of keys, with zero bytes and common prefixes, so that operations collide.
 const KEYS: [&str; 8] = ["a", "a\0", "a\0b", "ab", "b", "b\u{1}", "c", "ca"];
-/// Runs of one cluster, each crashing after another write.
+/// Maximum number of reruns of a rollout, each with a crash after a different write.
 const CRASH_POINTS: u64 = 60;
 
-/// Each is made anew by a seed.
+/// Generators of the workloads, whose parameters depend on the seed.
 const WORKLOADS: [fn(&mut ChaCha8Rng) -> Workload; 21] = [
     statefulset::on_lost_nodes,
     job::counted,
@@ -79,16 +82,17 @@ const WORKLOADS: [fn(&mut ChaCha8Rng) -> Workload; 21] = [
     namespace::expiring,
     devices::claimed,
 ];
-/// As many have their turn with a seed: the first six seeds have had all of them.
+/// Number of workloads per seed. The first six seeds cover all of them.
 const WORKLOADS_PER_SEED: usize = 4;
-/// Seeds after which the turns repeat. It is not the number of workloads, so that a kept seed has the same ones when more come.
+/// Number of seeds after which the workload selection repeats. It is independent of the number of workloads, so that a
+/// regression seed keeps its workloads when more are added.
 const SEED_CYCLE: usize = 20;
 
 #[derive(Default)]
 struct Results {
-    /// One violation is enough: a planted bug is looked for.
+    /// True when searching for a planted bug, in which case the run stops at the first violation.
     is_search: bool,
-    /// No write is left without a crash after it.
+    /// If true, a crash is injected after every write.
     every_crash: bool,
     trace: String,
     commands: u64,
@@ -138,12 +142,12 @@ impl Results {
     }
 }
 
-/// Every planted bug of the decisions.
+/// Returns the names of the bugs that can be planted in the controllers.
 pub fn planted_names() -> impl Iterator<Item = &'static str> {
     planted::ALL.iter().map(|(_, name)| *name)
 }
 
-/// Must be called on a thread that runs nothing else: a bug is planted there.
+/// Runs the simulation for one seed. Call it on a dedicated thread, because a planted bug applies to the whole thread.
 pub fn run(seed: u64, bug: Option<&str>, every_crash: bool) -> anyhow::Result<Outcome> {
     let mut random = ChaCha8Rng::seed_from_u64(seed);
     let mut results = Results {
@@ -172,7 +176,7 @@ pub fn run(seed: u64, bug: Option<&str>, every_crash: bool) -> anyhow::Result<Ou
     })
 }
 
-/// Runs what concerns a bug, and has it.
+/// Plants a bug and runs the workloads of the affected controller.
 fn search(bug: Bug, random: &mut ChaCha8Rng, results: &mut Results) {
     planted::plant(bug);
     results.is_search = true;
@@ -184,7 +188,7 @@ fn search(bug: Bug, random: &mut ChaCha8Rng, results: &mut Results) {
     }
 }
 
-/// Whether there is a workload for each controller.
+/// Checks that every controller is exercised by at least one workload.
 fn check_controller_coverage(random: &mut ChaCha8Rng) -> Result<(), String> {
     let workloads = WORKLOADS.iter().map(|workload| workload(random));
     let driven: BTreeSet<&str> = workloads.flat_map(|it| it.controllers).copied().collect();
@@ -206,7 +210,7 @@ fn run_checks(seed: u64, random: &mut ChaCha8Rng, results: &mut Results) {
     let rollout = Rollout::choose(random);
     results.log(&format!("{rollout:?}"));
     let baseline_writes = rollout.run(None, results);
-    // Each write, or as many as there is patience for.
+    // Crash after every write, or after an evenly spaced sample of the writes.
     let stride = match results.every_crash {
         true => 1,
         false => baseline_writes.div_ceil(CRASH_POINTS).max(1),
@@ -234,7 +238,7 @@ fn key(random: &mut ChaCha8Rng) -> Bytes {
     Bytes::from_static(KEYS[random.random_range(0..KEYS.len())].as_bytes())
 }
 
-/// At most one write of each key.
+/// Generates random operations that write each key at most once.
 fn operations(random: &mut ChaCha8Rng) -> Vec<Operation> {
     let mut operations: Vec<Operation> = Vec::new();
     for _ in 0..random.random_range(0..4) {
@@ -277,7 +281,8 @@ fn command(random: &mut ChaCha8Rng) -> Command {
     })
 }
 
-/// A store beside its model, one command at a time; and the same commands in batches.
+/// Applies random commands to a store and to the model one at a time, and to a second store in batches, and compares
+/// the results.
 fn store(random: &mut ChaCha8Rng, results: &mut Results) {
     let (mut view, mut batched, mut naive) =
         (MemoryView::new(), MemoryView::new(), Naive::default());
@@ -315,13 +320,13 @@ fn store(random: &mut ChaCha8Rng, results: &mut Results) {
     results.log(&format!("store at {}", naive.revision()));
 }
 
-/// Deployments that roll from version to version.
+/// A test in which Deployments roll out several versions in succession.
 #[derive(Debug)]
 struct Rollout {
     seed: u64,
     apps: Vec<(String, Bounds)>,
     versions: u64,
-    /// Between two versions.
+    /// Number of simulation steps between two versions.
     steps: u64,
     lost_per_mille: u64,
     repeated_per_mille: u64,
@@ -353,7 +358,8 @@ impl Rollout {
         }
     }
 
-    /// Runs to the end, crashing after so many writes of the rollout; answers the writes that it took.
+    /// Runs the rollout to completion, with a crash after the given number of writes. Returns the total number of
+    /// writes.
     fn run(&self, crash_after: Option<u64>, results: &mut Results) -> u64 {
         let mut world = World::new(self.seed);
         world.lost_per_mille = self.lost_per_mille;
@@ -421,7 +427,7 @@ impl Rollout {
     }
 }
 
-/// Pods that come faster than nodes have room for.
+/// Checks the scheduler with pods that can exceed the capacity of the nodes.
 fn scheduling(random: &mut ChaCha8Rng, results: &mut Results) {
     let mut world = World::new(random.random());
     world.lost_per_mille = random.random_range(0..=20);

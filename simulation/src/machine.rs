@@ -1,4 +1,4 @@
-//! Machines: a name and an address that stay, a server's id and disk that may be replaced.
+//! Simulated machines. A machine keeps its name and address, but its server ID and disk can be replaced.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -7,20 +7,20 @@ use trireme_raft::{Release, Replica};
 
 use crate::disk::Disk;
 
-/// The host's name on the network.
+/// Returns the host name of a machine.
 pub fn name(machine: u64) -> String {
     format!("server-{machine}")
 }
 
-/// What is installed on a machine.
+/// The server identity and disk of a machine.
 #[derive(Clone)]
 pub struct Installed {
-    /// The server's id, as the membership knows it: never used for another disk.
+    /// The server ID in the Raft membership. It is never reused for another disk.
     pub id: u64,
     pub disk: Arc<Disk>,
 }
 
-/// All machines, and the servers' processes that run on them now.
+/// All machines, and the server processes that currently run on them.
 #[derive(Clone, Default)]
 pub struct Machines {
     inner: Arc<Mutex<Inner>>,
@@ -30,15 +30,15 @@ pub struct Machines {
 struct Inner {
     installed: BTreeMap<u64, Installed>,
     running: BTreeMap<u64, Arc<Replica>>,
-    /// Processes that ended by themselves and wait to be started again.
+    /// Machines whose server has exited and is waiting to be restarted.
     exited: BTreeSet<u64>,
-    /// Which release a machine's program is of, where it is not this one.
+    /// The release of each machine's binary. The default is the current release.
     releases: BTreeMap<u64, Release>,
-    /// Machines whose programs are to be exchanged.
+    /// Pending requests to change the release of a machine.
     release_changes: Vec<(u64, Release)>,
-    /// Machines whose disks are to be wiped, and the ids of the servers that come then.
+    /// Pending requests to wipe a machine's disk, each with the new server ID.
     wipes: Vec<(u64, u64)>,
-    /// Snapshots installed on disks that are gone.
+    /// Number of snapshots that were installed on disks that have since been wiped.
     installed_before: u64,
 }
 
@@ -76,7 +76,7 @@ impl Machines {
         self.lock().installed.len() as u64
     }
 
-    /// Ids of the servers that are on the machines, by machine.
+    /// Returns the server ID of each machine.
     pub fn installed_ids(&self) -> BTreeMap<u64, u64> {
         let inner = self.lock();
         let ids = inner.installed.iter();
@@ -84,12 +84,12 @@ impl Machines {
             .collect()
     }
 
-    /// Asks for a machine's disk to be wiped: a server of another id comes up on an empty one.
+    /// Requests that a machine's disk is wiped, and that its server restarts with a new ID.
     pub fn wipe(&self, machine: u64, id: u64) {
         self.lock().wipes.push((machine, id));
     }
 
-    /// What has been asked for.
+    /// Returns and clears the pending wipe requests.
     pub fn take_wipes(&self) -> Vec<(u64, u64)> {
         std::mem::take(&mut self.lock().wipes)
     }
@@ -99,12 +99,12 @@ impl Machines {
         inner.releases.get(&machine).copied().unwrap_or_default()
     }
 
-    /// What its server is when it starts again.
+    /// Sets the release that the machine's server runs from its next start.
     pub fn set_release(&self, machine: u64, release: Release) {
         self.lock().releases.insert(machine, release);
     }
 
-    /// Asks for a machine's server to be stopped, and started as another release.
+    /// Requests that a machine's server is restarted with another release.
     pub fn change_release(&self, machine: u64, release: Release) {
         self.lock().release_changes.push((machine, release));
     }
@@ -113,7 +113,7 @@ impl Machines {
         std::mem::take(&mut self.lock().release_changes)
     }
 
-    /// The greatest level that a running server knows to be agreed on.
+    /// Returns the highest finalized cluster version that any running server knows.
     pub fn cluster_version(&self) -> u32 {
         let running = self.running();
         let versions = running
@@ -122,7 +122,7 @@ impl Machines {
         versions.max().unwrap_or(0)
     }
 
-    /// Snapshots of other servers that were installed, on all disks since ever.
+    /// Returns the total number of snapshots installed on all disks, including wiped ones.
     pub fn snapshots_installed(&self) -> u64 {
         let inner = self.lock();
         let now = inner.installed.values();
@@ -133,14 +133,14 @@ impl Machines {
         self.lock().running.insert(machine, replica);
     }
 
-    /// The process is gone.
+    /// Records that the machine's server process has stopped.
     pub fn stopped(&self, machine: u64) {
         let mut inner = self.lock();
         inner.running.remove(&machine);
         inner.exited.remove(&machine);
     }
 
-    /// The process says that it ends by itself.
+    /// Records that the machine's server process is exiting by itself.
     pub fn mark_exited(&self, machine: u64) {
         self.lock().exited.insert(machine);
     }
@@ -157,7 +157,7 @@ impl Machines {
             .collect()
     }
 
-    /// The leader of the greatest term and its machine, as the servers see themselves.
+    /// Returns the machine and replica of the self-declared leader with the highest term.
     fn newest_leader(&self) -> Option<(u64, Arc<Replica>)> {
         let leading = self.running().into_iter().filter_map(|(machine, replica)| {
             let leadership = *replica.leadership().borrow();

@@ -1,40 +1,39 @@
-//! Deterministic worlds: the real servers on a simulated network, clock and disk.
+//! Deterministic simulation testing: the real servers on a simulated network, clock and disk.
 //!
-//! In: a seed. It decides the number of servers, latencies, disks, faults and their weights, and
-//! what clients do. Out: a trace of everything that can be seen, the same byte for byte each time,
-//! and a verdict on the properties of `check/`: linearizability per key, the same state at the same
-//! index, no acknowledged write lost, one leader a term, watches without gap or repeat; and after
-//! healing, one leader and equal servers within a bound, and a write acknowledged within a bound of the
-//! leader's death.
+//! A seed determines the number of servers, latencies, disks, faults and their weights, and the client workload. A run
+//! produces a trace that is identical byte for byte each time, and a verdict from the checkers in `tests/checkers`:
+//! per-key linearizability, equal state at equal indexes, no lost acknowledged write, at most one leader per term, and
+//! watches without gaps or duplicates. It also checks liveness: after healing, a leader is elected and the replicas
+//! converge within a bound, and a write is acknowledged within a bound after the leader's crash.
 //!
-//! What runs is the product: `trireme-raft`'s replica (openraft, log, state machine, gRPC between
-//! servers), `trireme-api`'s handlers and `trireme-server`'s compaction, over simulated machines and their TCP ([`sim`]) and a
-//! [`disk`] that a crash robs of what was not synced, and that stalls and runs full. What makes it deterministic is in
-//! [`determinism`]; besides, a world runs on one thread, one world a process, with addresses fixed.
+//! The code under test is the product: the `trireme-raft` replica (openraft, log, state machine, gRPC between servers),
+//! the `trireme-api` handlers and the `trireme-server` compaction. It runs on simulated hosts and TCP ([`sim`]), and on
+//! a [`disk`] that loses unsynced writes in a crash, stalls and fills up. [`determinism`] replaces clocks and entropy.
+//! In addition, each simulation runs on one thread in its own process, with ASLR disabled.
 //!
-//! Known bugs are kept to prove that the simulator sees: `--planted leader_restore` lets a restarted
-//! leader resume its old term, `--planted level_unasked` lets one propose what other members may not know. They are
-//! hidden switches of `trireme-raft` that are off unless a world sets them: one build serves both.
+//! Known bugs can be planted to prove that the simulator detects them. `--planted leader_restore` lets a restarted
+//! leader resume its old term, and `--planted level_unasked` lets a leader finalize a cluster version that other
+//! members may not support. Both are hidden switches of `trireme-raft` that only the simulator sets, so it tests the
+//! same build that ships.
 //!
-//! `--shrink` makes a failing world smaller: faults are numbered and draw apart, so that any of them can be left out.
+//! `--shrink` minimizes a failing run. Faults are numbered and have independent random generators, so any of them can
+//! be omitted.
 //!
-//! [`logic`] is state and decisions alone, without servers, at thousands of decisions a second: all controllers and the
-//! scheduler, beside machines that are cut off and lose their power. `trireme-controllers` has bugs of its own to put back.
+//! [`logic`] simulates the state machine, all controllers and the scheduler without servers, at thousands of reconciles
+//! per second, with nodes that are partitioned or lose power. `trireme-controllers` has its own planted bugs.
 //!
-//! Another kind of world, [`proxies`], has proxies between clients and upstreams, and the control plane that
-//! configures them; the bugs that `trireme-proxy-core` can have put back (`planted`, switches again)
-//! are each to be found there.
+//! [`proxies`] simulates proxies between clients and upstreams, together with their control plane. It must find each of
+//! the planted bugs of `trireme-proxy-core`.
 //!
-//! An operator changes the membership meanwhile: servers go, their disks are wiped, and others with new ids come at
-//! the same addresses.
+//! During a run, an operator changes the membership: servers are removed, their disks are wiped, and new servers with
+//! new IDs join at the same addresses.
 //!
-//! In some worlds all servers begin as the first release, and their programs are exchanged for later ones, and back, while
-//! everything goes on. In the end all are of one release, and agree on its [level](trireme_state::level).
+//! In some runs, all servers start as the first release, and are upgraded and rolled back under load. In the end all
+//! run the same release and finalize its [cluster version](trireme_state::cluster_version).
 //!
-//! Deliberately not here: TLS (certificates would be most of the work of a dial; that a peer is who it should be is
-//! tested over real TLS in `server/raft/tests`), RocksDB's own files (its engine is tested against the same contract
-//! as the [`disk`]), clocks that run apart, bits that flip on disks or wires, the node agents, and the loop of
-//! controllers and scheduler.
+//! Out of scope: TLS (it would dominate the cost of a dial; `server/raft/tests` covers peer authentication over real
+//! TLS), RocksDB's files (its engine is tested against the same contract as the [`disk`]), clock skew, bit flips on
+//! disks or links, the node agents, and the run loop of the controllers and the scheduler.
 
 mod client;
 mod connection;
@@ -74,58 +73,59 @@ struct Arguments {
 struct Seeds {
     #[arg(long, conflicts_with = "seeds")]
     seed: Option<u64>,
-    /// From A up to, but not including, B: A..B.
+    /// Range of seeds to run, as A..B (B is excluded).
     #[arg(long, value_parser = range)]
     seeds: Option<Range<u64>>,
-    /// As many seeds as begin within that time, from the first on; the range is printed.
+    /// Run consecutive seeds until this many minutes have passed, and print the range that was covered.
     #[arg(long, conflicts_with = "seed")]
     minutes: Option<u64>,
-    /// Runs each seed in two processes and compares their traces.
+    /// Run each seed in two processes and compare their traces.
     #[arg(long)]
     twice: bool,
-    /// Prints the trace.
+    /// Print the trace.
     #[arg(long)]
     trace: bool,
-    /// Succeeds when that many seeds find the planted bug.
+    /// Succeed only if the planted bug is found within this many seeds.
     #[arg(long, requires = "planted")]
     within: Option<u64>,
 }
 
 #[derive(Subcommand)]
 enum Action {
-    /// The servers, clients and faults of a seed, or of many.
+    /// Simulate a cluster of servers with clients and faults, for one or more seeds.
     World {
         #[command(flatten)]
         seeds: Seeds,
-        /// Puts a known bug back.
+        /// Plant a known bug.
         #[arg(long)]
         planted: Option<Planted>,
-        /// Makes the world of a seed that fails smaller, and prints what is left.
+        /// Minimize a failing seed, and print the smallest configuration that still fails.
         #[arg(long, requires = "seed")]
         shrink: bool,
         #[command(flatten)]
         reduction: Reduction,
     },
-    /// The state machine beside a model, scheduler and controllers driven to a fixpoint: of a seed, or of many.
+    /// Compare the state machine with a model, and run the scheduler and controllers to convergence, for one or more
+    /// seeds.
     Logic {
         #[command(flatten)]
         seeds: Seeds,
-        /// Puts a known bug back; `all`, with --within, one after the other.
+        /// Plant a known bug. With --within, `all` tests each bug in turn.
         #[arg(long, value_parser = planted_in_controllers)]
         planted: Option<String>,
-        /// A crash after every write of every workload, not after some that the seed chooses.
+        /// Inject a crash after every write of every workload, instead of after a sample chosen by the seed.
         #[arg(long)]
         every_crash: bool,
     },
-    /// Proxies, their clients and upstreams, and the faults of a seed, or of many.
+    /// Simulate proxies with clients, upstreams and faults, for one or more seeds.
     Proxy {
         #[command(flatten)]
         seeds: Seeds,
-        /// Puts a known bug back; `all`, with --within, one after the other.
+        /// Plant a known bug. With --within, `all` tests each bug in turn.
         #[arg(long, value_parser = planted_in_proxies)]
         planted: Option<String>,
     },
-    /// One world in this process; for the other commands.
+    /// Run one simulation in this process. Used internally by the other commands.
     #[command(hide = true)]
     Child {
         seed: u64,
@@ -161,7 +161,7 @@ fn range(text: &str) -> Result<Range<u64>, String> {
     Ok(number(start)?..number(end)?)
 }
 
-/// Every bug that there is of its kind.
+/// The `--planted` value that selects every bug of a simulation.
 const ALL: &str = "all";
 
 fn planted_in_proxies(text: &str) -> Result<String, String> {
@@ -200,7 +200,7 @@ impl Seeds {
         runner::seeds(self.range(), &options)
     }
 
-    /// Runs with a planted bug, or requires that it, or each one, is found.
+    /// Runs the seeds with a planted bug. With `--within`, requires that each selected bug is found.
     fn run_planted(
         &self,
         planted: Option<String>,

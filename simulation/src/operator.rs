@@ -1,6 +1,6 @@
-//! Who changes the membership: takes a server out, has its disk wiped, adds what is on the machine then under a new
-//! id, gives it a vote; and hands leadership on. As an operator does, it asks any server, and asks again until the
-//! cluster says that it is so.
+//! A simulated operator that changes the membership. It removes a server, wipes its disk, adds the machine again under
+//! a new ID and promotes it, and it transfers leadership. Like a real operator, it sends requests to any server and
+//! retries until the cluster reports the desired state.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,42 +20,42 @@ use crate::record::Record;
 use crate::server::{RAW_PREFIX, member};
 use crate::sim::Exit;
 
-/// Asked of any server.
+/// Path prefix of the operator endpoints, which every server provides.
 pub const PREFIX: &str = "/operator/";
-/// A change that takes longer is looked for in the membership.
+/// Request timeout. After a timeout, the operator reads the membership to learn the outcome.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(3_000);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Ids of servers on wiped disks begin behind it.
+/// First ID that is assigned to a server on a wiped disk.
 const FIRST_NEW_ID: u64 = 100;
-/// A key that only the operator writes: once that is committed, so is what was in the log before it.
+/// A key that only the operator writes. Once such a write is committed, so is every earlier log entry.
 const BARRIER_KEY: &str = "operator";
 
 pub struct Operator {
     pub seed: u64,
     pub machines: Machines,
-    /// Longest pause between two changes.
+    /// Maximum interval between two changes.
     pub pause_ms: u64,
     pub record: Record,
-    /// Begin nothing any more.
+    /// When set, the operator starts no new changes.
     pub stop: Arc<AtomicBool>,
-    /// Told when nothing is half done.
+    /// Set by the operator once it has stopped with no change in progress.
     pub settled: Arc<AtomicBool>,
 }
 
-/// What a server says of the membership, after a linearizable read.
+/// The membership as reported by a server after a linearizable read.
 struct Members {
     voters: BTreeSet<u64>,
     learners: BTreeSet<u64>,
 }
 
-/// An operator at work.
+/// The state of a running operator.
 struct OperatorState {
     operator: Operator,
     random: ChaCha8Rng,
     connection: Connection,
-    /// Whom it asks.
+    /// The machine that requests are currently sent to.
     machine: u64,
-    /// A machine whose server is to go, so that its disk can be wiped.
+    /// The machine whose server is being removed so that its disk can be wiped.
     leaving: Option<u64>,
     next_id: u64,
     next_ms: u64,
@@ -88,7 +88,7 @@ impl OperatorState {
         self.operator.record.note("operator", what);
     }
 
-    /// Somebody else is asked from now on.
+    /// Switches to the next server.
     fn next_server(&mut self) {
         self.machine = 1 + self.machine % self.operator.machines.count();
     }
@@ -110,7 +110,7 @@ impl OperatorState {
         Some((code, text))
     }
 
-    /// True when the server says that it is done.
+    /// Requests a membership change. Returns true if the server confirms it.
     async fn change(&mut self, change: &str) -> bool {
         self.note(change);
         let response = self.send("POST", &format!("{PREFIX}{change}")).await;
@@ -133,7 +133,7 @@ impl OperatorState {
         })
     }
 
-    /// Whether a write was committed after what has just been seen.
+    /// Writes the barrier key. Returns true if the write was committed, which also commits everything observed before.
     async fn write_barrier(&mut self) -> bool {
         let path = format!("{RAW_PREFIX}{BARRIER_KEY}");
         let Some((200, found)) = self.send("GET", &path).await else {
@@ -144,7 +144,7 @@ impl OperatorState {
         matches!(self.send("POST", &swap).await, Some((200, _)))
     }
 
-    /// One step towards what is wanted; true when everything is as wanted.
+    /// Takes one step towards the desired membership. Returns true if the membership is as desired.
     async fn step(&mut self, stopped: bool) -> bool {
         let Some(members) = self.members().await else {
             return false;
@@ -161,7 +161,7 @@ impl OperatorState {
             let removed = if listed {
                 self.change(&format!("remove/{id}")).await
             } else {
-                // It may be that the removal is in the log and can still be lost.
+                // The removal may be uncommitted and could still be lost, so commit a write and check again.
                 self.write_barrier().await
                     && self.members().await.is_some_and(|members| {
                         !members.voters.contains(&id) && !members.learners.contains(&id)
@@ -174,7 +174,7 @@ impl OperatorState {
             }
             return false;
         }
-        // What an attempt left behind whose outcome was not known.
+        // Remove members left behind by an attempt with an unknown outcome.
         let known = |id: &u64| installed.values().any(|installed| installed == id);
         let all_members = members.voters.union(&members.learners);
         if let Some(orphan) = all_members.copied().find(|id| !known(id)) {
@@ -215,7 +215,7 @@ impl OperatorState {
     }
 }
 
-/// A server's side: the answer's code and text.
+/// Handles an operator request on a server, and returns the status code and body.
 pub async fn handle(replica: &Replica, method: &Method, rest: &str) -> (StatusCode, String) {
     let parts: Vec<&str> = rest.split('/').collect();
     let number = |text: &str| text.parse::<u64>().unwrap_or_default();

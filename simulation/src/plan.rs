@@ -1,4 +1,5 @@
-//! What the seed decides at the beginning of a world, and what is left of it where a failing seed is shrunk.
+//! The parameters that a seed determines at the start of a server simulation, and the reductions that shrink a failing
+//! seed.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -13,25 +14,25 @@ use trireme_raft::Timing;
 use crate::disk::DiskProfile;
 use crate::fault::Weights;
 
-/// Known bugs of servers, put back on the very build that ships.
+/// Known server bugs that can be planted in the build that ships.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 #[value(rename_all = "snake_case")]
 pub enum Planted {
     /// A restarted leader resumes its old term.
     LeaderRestore,
-    /// A leader raises the level without asking whether all can apply what it brings.
+    /// A leader finalizes a cluster version without checking that all members support it.
     LevelUnasked,
 }
 
 impl Planted {
-    /// As on the command line.
+    /// Returns the bug's name as written on the command line.
     pub fn name(self) -> String {
         let value = self.to_possible_value();
         value.map_or_else(String::new, |value| value.get_name().to_owned())
     }
 }
 
-/// Numbers of faults, as `3,7`, or `none`.
+/// A set of fault numbers, written as `3,7` or `none`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FaultNumbers(pub BTreeSet<u64>);
 
@@ -63,32 +64,31 @@ impl fmt::Display for FaultNumbers {
     }
 }
 
-/// What of a seed's world is left out. All that remains happens as it would otherwise, as far as one does not
-/// depend on the other.
+/// Parts of a seed's simulation to omit. The remaining parts behave as before, unless they depend on an omitted part.
 #[derive(Args, Clone, Debug, Default, PartialEq, Eq)]
 pub struct Reduction {
-    /// Only the faults with these numbers (3,7; none).
+    /// Inject only the faults with these numbers (for example 3,7, or none).
     #[arg(long)]
     pub only_faults: Option<FaultNumbers>,
-    /// Faults for no longer than that.
+    /// Maximum duration of the fault phase, in milliseconds.
     #[arg(long)]
     pub fault_ms: Option<u64>,
-    /// No more clients than that.
+    /// Maximum number of clients.
     #[arg(long)]
     pub clients: Option<u64>,
-    /// No more watchers than that.
+    /// Maximum number of watchers.
     #[arg(long)]
     pub watchers: Option<u64>,
-    /// The membership stays as it is.
+    /// Disable membership changes.
     #[arg(long)]
     pub steady: bool,
-    /// No server's program is exchanged.
+    /// Disable upgrades and rollbacks.
     #[arg(long)]
     pub one_release: bool,
 }
 
 impl Reduction {
-    /// As they are written on a command line.
+    /// Returns the reductions as command-line arguments.
     pub fn arguments(&self) -> Vec<String> {
         let mut arguments = Vec::new();
         let mut push = |name: &str, value: Option<String>| {
@@ -106,7 +106,7 @@ impl Reduction {
     }
 }
 
-/// Everything that the seed decides at the beginning.
+/// All parameters that the seed determines at the start.
 #[derive(Debug)]
 pub struct Plan {
     pub servers: u64,
@@ -116,14 +116,14 @@ pub struct Plan {
     pub fault_ms: u64,
     pub pause_ms: u64,
     pub latency_ms: u64,
-    /// How long what is overwritten can still be read.
+    /// History retention: how long overwritten revisions remain readable.
     pub history: Duration,
-    /// Between two changes of the membership, at most; 0: it stays as it is.
+    /// Maximum interval between membership changes. 0 disables them.
     pub change_ms: u64,
-    /// In the end all disks are full for a while.
+    /// If true, all disks are full for a while at the end of the run.
     pub full_disks: bool,
-    /// Servers begin as the first release, and this is the mean pause between two exchanges of their programs; 0: they are
-    /// of this release throughout.
+    /// Mean interval between release changes; servers then start as the first release. If 0, all servers run the
+    /// current release throughout.
     pub upgrade_ms: u64,
     pub disk: DiskProfile,
     pub weights: Weights,
@@ -163,7 +163,7 @@ impl Plan {
             },
             weights: Weights::choose(random),
             timing: Timing {
-                // Few entries kept: who is briefly away often needs a snapshot.
+                // Retain few entries, so that a briefly unavailable follower often needs a snapshot.
                 snapshot_entries: random.random_range(40..=800),
                 keep_entries: random.random_range(5..=60),
                 finalize_ms: random.random_range(100..=5_000),

@@ -1,18 +1,17 @@
-//! Worlds of proxies: the product's proxy between clients and upstreams that misbehave, with a configuration that
-//! comes from the product's control plane, changes, storms, is invalid and stays away.
+//! Proxy simulation: the real proxy between clients and misbehaving upstreams. The real control plane supplies its
+//! configuration, which changes, arrives in bursts, is sometimes invalid and sometimes unavailable.
 //!
-//! What runs is `trireme-proxy`'s workers with everything below them (listeners, pools, HTTP/1.1 and HTTP/2, the
-//! exchange's decisions, sweeps of outlier detection) and its xDS client, on the [`sim`]'s TCP; and complete [`server`]s:
-//! replicas on disks that a crash robs of what was not synced, the API, compaction, the mesh and the discovery service.
-//! Kubernetes' and Istio's objects ([`objects`]) are written through the API by a [`writer`], so that it is known
-//! exactly what was sent and acknowledged, and when; what proxies hold and do is held against it. Configuration that
-//! proxies have to refuse comes the same way: there are objects that the API admits, as Istio's does, and a proxy does
-//! not.
+//! The code under test is the `trireme-proxy` workers (listeners, pools, HTTP/1.1 and HTTP/2, request handling, outlier
+//! detection sweeps) and its xDS client, on the [`sim`]'s TCP. It also includes complete [`server`]s: replicas on disks
+//! that lose unsynced writes in a crash, the API, compaction, the mesh and the xDS service. A [`writer`] creates
+//! Kubernetes and Istio [`objects`] through the API, so it is known exactly what was sent and acknowledged, and when.
+//! The proxies' configuration and behaviour are checked against that record. Configuration that proxies must NACK
+//! arrives the same way, because some objects pass API validation, as in Istio, but are invalid for a proxy.
 //!
-//! Some seeds make a world of [`identities`] instead, where sidecars speak mutual TLS with each other.
+//! Some seeds run the [`identities`] simulation instead, in which sidecars connect to each other with mTLS.
 //!
-//! Deliberately not here: changes of the membership and full disks (the servers' own worlds have them), controllers,
-//! whose part the writer plays, and interception but for its outcome, the original destination.
+//! Out of scope: membership changes and full disks (covered by the server simulation), controllers (the writer takes
+//! their role), and traffic interception apart from its result, the original destination.
 
 mod client;
 mod expected_config;
@@ -67,28 +66,28 @@ use server::Accounts;
 use upstream::{Behavior, Upstream};
 use writer::{WriteQueue, Writer};
 
-/// Within this after a start or healing, a leader is elected and everything that waits is written, a storm's
-/// hundred objects among them.
+/// Time after startup or healing within which a leader must be elected and all pending objects written, including the
+/// hundred objects of a burst.
 const WRITE_TIMEOUT_MS: u64 = 15_000;
-/// Before anything goes wrong.
+/// Duration of the fault-free phase at the start.
 const WARMUP_MS: u64 = 1_000;
-/// How long after everything has healed and is written a proxy may take to run the newest configuration: a proxy
-/// that waits on a dead connection notices after two keepalive times of 5 s, one that found no server tries again
-/// after 4 s (twice its longest pause of 2 s), and a second is for everything else.
+/// Time within which a proxy must have the latest configuration once all faults are healed and all objects are written.
+/// Detecting a dead connection takes two keepalive periods of 5 s, reconnecting takes 4 s (twice the maximum backoff of
+/// 2 s), and one second covers everything else.
 const CONVERGENCE_TIMEOUT_MS: u64 = 10_000 + 4_000 + 1_000;
-/// How long the whole control plane is gone while nothing else is wrong.
+/// Duration of the complete control plane outage, during which there are no other faults.
 const OUTAGE_MS: u64 = 2_000;
-/// After the clients have stopped: what is under way ends.
+/// Time for in-flight requests to finish after the clients have stopped.
 const DRAIN_MS: u64 = 2 * ROUTE_TIMEOUT_MS;
-/// Steps between two looks at whether everybody has the newest configuration.
+/// Number of simulation steps between checks for configuration convergence.
 const POLL_STEPS: u64 = 20;
-/// One seed in so many makes a world of identities, from the first named here on.
+/// Every `IDENTITIES_EVERY`-th seed, starting at `IDENTITIES_FIRST`, runs the mTLS identity simulation.
 const IDENTITIES_EVERY: u64 = 6;
 const IDENTITIES_FIRST: u64 = 2;
-/// The host of the proxies' clients and the observers.
+/// The host that runs the clients and the xDS observers.
 const CLIENTS: &str = "clients";
 
-/// The bugs that can be put back, by name.
+/// Returns the names of the bugs that can be planted in the proxy.
 pub fn planted_names() -> impl Iterator<Item = &'static str> {
     planted::ALL.iter().map(|(_, name)| *name)
 }
@@ -127,8 +126,8 @@ impl World<'_> {
         while now_ms() < end_ms && self.step(faulty) {}
     }
 
-    /// Runs until what is ordered is written and proxies and observers have what the objects say. What is still
-    /// different after the limits is a violation.
+    /// Runs until all queued objects are written and all proxies and observers have the resulting configuration.
+    /// Exceeding the time limits is a violation.
     fn converge(&mut self, what: &str) -> anyhow::Result<()> {
         let begin_ms = now_ms();
         let Some(mesh) = self.wait_for_writes(what)? else {
@@ -167,7 +166,7 @@ impl World<'_> {
         (0..POLL_STEPS).all(|_| self.step(false))
     }
 
-    /// Runs until everything that is ordered is acknowledged and with the leader; the mesh that it makes.
+    /// Runs until all queued writes are acknowledged and applied on the leader, and returns the mesh built from them.
     fn wait_for_writes(&mut self, what: &str) -> anyhow::Result<Option<Mesh>> {
         let end_ms = now_ms() + WRITE_TIMEOUT_MS;
         loop {
@@ -207,7 +206,7 @@ impl World<'_> {
                 return Some(format!("{name} differs in {difference}"));
             }
         }
-        // Both introduce themselves as the first proxy.
+        // Both observers use the node identity of the first proxy.
         let check = |observer: &Observer| {
             let held = observer.resources.lock();
             configuration::check_convergence(&observer.name(), held.held(), &expected[0].versions)
@@ -217,7 +216,7 @@ impl World<'_> {
     }
 }
 
-/// Must be called on a fresh thread of a process that runs nothing else.
+/// Runs the simulation for one seed. Call it on a new thread of a process that runs nothing else.
 pub fn run(seed: u64, bug: Option<&str>) -> anyhow::Result<Outcome> {
     determinism::begin(seed);
     if let Some(name) = bug {
@@ -238,7 +237,7 @@ pub fn run(seed: u64, bug: Option<&str>) -> anyhow::Result<Outcome> {
         None => seed % IDENTITIES_EVERY == IDENTITIES_FIRST,
     };
     if of_identities {
-        // Every other one of them.
+        // Every second identity simulation starts in PERMISSIVE mode.
         let begins_permissive = bug.is_none() && (seed / IDENTITIES_EVERY) % 2 == 1;
         return identities::run(&plan, random, record, begins_permissive);
     }
@@ -257,7 +256,7 @@ pub fn run(seed: u64, bug: Option<&str>) -> anyhow::Result<Outcome> {
     faults.heal(sim);
     let healed_ms = now_ms();
     world.converge("after the faults")?;
-    // What was under way when everything healed may still fail, and eject.
+    // Requests that were in flight during healing may still fail and cause ejections.
     let healthy_ms = healed_ms + ROUTE_TIMEOUT_MS + plan.max_ejection_ms();
     world.run(healthy_ms.saturating_sub(now_ms()), false);
     if successful_requests(&record) == before {
@@ -383,7 +382,7 @@ fn build<'a>(plan: &Plan, random: &mut ChaCha8Rng, record: &Record) -> anyhow::R
     })
 }
 
-/// Starts the servers, and who writes to them.
+/// Starts the servers and the client that writes objects to them.
 fn control_plane(
     sim: &mut Sim<'_>,
     plan: &Plan,
@@ -467,7 +466,7 @@ fn verdict(world: World<'_>, plan: &Plan, loss: ControlPlaneOutage) -> Outcome {
     }
 }
 
-/// Requests answered with success.
+/// Returns the number of requests that received status 200.
 fn successful_requests(record: &Record) -> usize {
     let recorded = record.lock();
     let requests = recorded.traffic.requests.iter();

@@ -1,4 +1,4 @@
-//! What a world shows: its trace, and what the properties are checked against.
+//! The record of a server simulation: its trace, and the histories that the checkers verify.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -11,7 +11,7 @@ use trireme_check::watch::{Watcher, Write};
 
 use crate::determinism;
 
-/// Shared by all hosts of a world.
+/// Handle to the record, shared by all hosts of a simulation.
 #[derive(Clone, Default)]
 pub struct Record {
     inner: Arc<Mutex<Recorded>>,
@@ -19,7 +19,7 @@ pub struct Record {
 
 #[derive(Default)]
 pub struct Recorded {
-    /// One line an event: milliseconds, host, what happened.
+    /// The trace, with one line per event: milliseconds, host and description.
     pub trace: String,
     pub history: History,
     pub acknowledged: Vec<Write>,
@@ -28,29 +28,29 @@ pub struct Recorded {
     pub cluster_versions: Vec<VersionObservation>,
     pub watchers: Vec<Watcher>,
     pub listings: Vec<Listing>,
-    /// What was written to the clients' keys, as the first server applied it.
+    /// The writes to the clients' keys, as applied by the first server to apply them.
     pub written: Vec<Write>,
-    /// Up to which revision `written` holds everything.
+    /// The revision up to which `written` is complete.
     pub written_through: u64,
-    /// Faults by kind.
+    /// Number of injected faults, by kind.
     pub faults: BTreeMap<&'static str, u64>,
     pub writes: u64,
     pub reads: u64,
     pub unknown: u64,
     pub watched: u64,
-    /// Operations that were refused because a disk is full.
+    /// Number of operations that were rejected because a disk was full.
     pub disk_full: u64,
-    /// Servers replaced by others on empty disks.
+    /// Number of servers that were replaced by new ones on empty disks.
     pub replaced: u64,
-    /// Transfers of leadership that were asked for.
+    /// Number of requested leader transfers.
     pub transfers: u64,
-    /// Programs exchanged for those of another release.
+    /// Number of upgrades and rollbacks.
     pub release_changes: u64,
-    /// Commands that only the next release knows: applied.
+    /// Number of applied commands that only the next release supports.
     pub future_commands: u64,
-    /// Watches and lists that met what was compacted.
+    /// Number of watches and lists that hit a compacted revision.
     pub expired: u64,
-    /// What went wrong beside the properties of the histories.
+    /// Violations that were detected during the run or by the checkers.
     pub violations: Vec<String>,
 }
 

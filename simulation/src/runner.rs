@@ -1,4 +1,4 @@
-//! Runs seeds, each in a process of its own, and says how they went.
+//! Runs seeds, each in its own process, and reports their results.
 
 use std::collections::VecDeque;
 use std::io::Write as _;
@@ -11,17 +11,17 @@ use anyhow::{Context, bail};
 use crate::plan::{Planted, Reduction};
 use crate::{determinism, logic, proxies, world};
 
-/// Marks the last line that a world's process prints.
+/// Prefix of the last line that a simulation process prints.
 const SUMMARY: &str = "summary ";
-/// Worlds allocate and free without end: memory is kept, and found quickly.
+/// glibc allocator settings. Simulations allocate and free constantly, so freed memory is retained and cached.
 const ALLOCATOR: &str = "glibc.malloc.tcache_count=2000:glibc.malloc.top_pad=67108864:\
     glibc.malloc.trim_threshold=1073741824:glibc.malloc.mmap_threshold=1073741824";
-/// A world takes a few.
+/// CPU time limit of a simulation process. A normal run takes a few seconds.
 const MAX_CPU_S: u64 = 120;
-/// With a crash after every write a seed has some twenty times the runs.
+/// CPU time limit with `--every-crash`, which makes about twenty times as many runs.
 const EVERY_CRASH_CPU_S: u64 = 20 * MAX_CPU_S;
 
-/// What kind of world, and which bug is put back in it.
+/// The kind of simulation, and the bug that is planted in it.
 #[derive(Clone, Debug)]
 pub enum Kind {
     /// Servers and their clients.
@@ -29,7 +29,7 @@ pub enum Kind {
         find_planted: Option<Planted>,
         reduction: Reduction,
     },
-    /// State and decisions alone.
+    /// The state machine, scheduler and controllers, without servers.
     Logic {
         bug: Option<String>,
         every_crash: bool,
@@ -38,11 +38,11 @@ pub enum Kind {
     Proxies { bug: Option<String> },
 }
 
-/// How a world went.
+/// The result of a simulation.
 pub struct Outcome {
     pub trace: String,
     pub simulated_ms: u64,
-    /// What there was of each, to be told and summed up.
+    /// Named counters, which are printed and summed across seeds.
     pub counts: Vec<(&'static str, u64)>,
     pub violations: Vec<String>,
 }
@@ -82,7 +82,8 @@ impl Kind {
         }
     }
 
-    /// How fast it went: simulated seconds in one, or decisions and applied commands a second where no time passes.
+    /// Formats the speed of a run: simulated seconds per second or, for the logic simulation, decisions and commands
+    /// per second.
     fn speed(&self, simulated_ms: u64, counts: &[(String, u64)], wall_s: f64, runs: f64) -> String {
         let simulated_s = simulated_ms as f64 / 1e3;
         if let Kind::Logic { .. } = self {
@@ -107,14 +108,14 @@ impl Kind {
     }
 }
 
-/// The world's own process: prints its trace and a summary.
+/// Entry point of a simulation's child process. Prints its trace and a summary.
 pub fn child(seed: u64, kind: Kind) -> anyhow::Result<()> {
     std::panic::set_hook(Box::new(|panic| {
-        // Nothing may go on after a part of the world has died.
+        // A panic in any task must end the whole simulation.
         eprintln!("{panic}");
         std::process::exit(101);
     }));
-    // Fresh, so that what the standard library seeds once a thread is seeded by the world.
+    // Use a new thread, so that the standard library's per-thread random state is derived from the seed.
     let outcome = std::thread::spawn(move || kind.run(seed))
         .join()
         .map_err(|_| anyhow::anyhow!("the simulation thread panicked"))??;
@@ -125,19 +126,19 @@ pub fn child(seed: u64, kind: Kind) -> anyhow::Result<()> {
     out.write_all(outcome.trace.as_bytes())?;
     writeln!(out, "{SUMMARY}{summary}")?;
     out.flush()?;
-    // What is left of the world need not be taken down in order.
+    // The remaining simulation state needs no orderly shutdown.
     std::process::exit(0)
 }
 
 pub struct Options {
     pub twice: bool,
     pub trace: bool,
-    /// As many seeds as begin within that time.
+    /// If set, new seeds are started only for this many minutes.
     pub minutes: Option<u64>,
     pub kind: Kind,
 }
 
-/// How one seed went.
+/// The result of one seed.
 #[derive(Default)]
 pub struct Report {
     pub simulated_ms: u64,
@@ -165,7 +166,7 @@ fn start(seed: u64, options: &Options) -> anyhow::Result<Child> {
         } => EVERY_CRASH_CPU_S,
         _ => MAX_CPU_S,
     };
-    // SAFETY: two system calls between fork and exec.
+    // SAFETY: the closure makes only two system calls between `fork` and `exec`.
     unsafe {
         command.pre_exec(move || determinism::disable_aslr().and_then(|()| limit_cpu(cpu_s)))
     };
@@ -174,20 +175,20 @@ fn start(seed: u64, options: &Options) -> anyhow::Result<Child> {
         .context("failed to start the simulation process")
 }
 
-/// A task that never waits stops a world's time, and so the world.
+/// Limits the CPU time of the process, because a task that never yields would stop simulated time and hang the run.
 fn limit_cpu(seconds: u64) -> std::io::Result<()> {
     let limit = libc::rlimit {
         rlim_cur: seconds,
         rlim_max: seconds,
     };
-    // SAFETY: the process' own limit.
+    // SAFETY: `limit` is a valid `rlimit`, and the call affects only this process.
     match unsafe { libc::setrlimit(libc::RLIMIT_CPU, &limit) } {
         0 => Ok(()),
         _ => Err(std::io::Error::last_os_error()),
     }
 }
 
-/// Trace and summary.
+/// Waits for a child process, and returns its trace and its summary.
 fn finish(child: Child) -> anyhow::Result<(String, Result<serde_json::Value, String>)> {
     let output = child.wait_with_output()?;
     let mut text = String::from_utf8(output.stdout).context("the trace is not valid UTF-8")?;
@@ -218,7 +219,7 @@ pub fn seed(seed: u64, options: &Options) -> anyhow::Result<Report> {
     use sha2::{Digest, Sha256};
     let first = start(seed, options)?;
     let second = options.twice.then(|| start(seed, options)).transpose()?;
-    // Both write into pipes: the second is read by a thread, so that neither waits.
+    // Both children write to pipes. Read the second on another thread so that neither blocks.
     let second = second.map(|child| std::thread::spawn(move || finish(child)));
     let (trace, summary) = finish(first)?;
     if options.trace {
@@ -264,8 +265,8 @@ fn format_counts(counts: &[(String, u64)]) -> String {
     parts.join(", ")
 }
 
-/// Runs the seeds, as many at once as there are processors, and prints a line for each in their order; an error names those
-/// that violate a property.
+/// Runs the seeds in parallel, one per CPU, and prints a line for each in order. The error lists the seeds that violate
+/// a property.
 pub fn seeds(range: std::ops::Range<u64>, options: &Options) -> anyhow::Result<()> {
     std::thread::scope(|scope| seeds_in(scope, range, options))
 }
@@ -347,7 +348,7 @@ fn seeds_in<'scope>(
     Ok(())
 }
 
-/// Requires that a bug that was put back is found within a number of seeds; says by which.
+/// Requires that a planted bug is found within a number of seeds, and prints the seed that found it.
 pub fn find_planted(name: &str, kind: Kind, first: u64, within: u64) -> anyhow::Result<()> {
     let options = Options {
         twice: false,

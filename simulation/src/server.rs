@@ -1,4 +1,4 @@
-//! A server's host: the real replica and the real API, over a simulated disk and network.
+//! A server host: the real replica and the real API, on a simulated disk and network.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,18 +26,18 @@ use crate::verdict;
 
 pub const PEER_PORT: u16 = 7000;
 pub const API_PORT: u16 = 6443;
-/// Keys that are changed by raw transactions live under it, and are asked for under it over HTTP.
+/// Prefix of the keys that raw transactions modify. It is also the HTTP path prefix for accessing them.
 pub const RAW_PREFIX: &str = "/simulation/";
-/// An idle connection whose client may be gone.
+/// Idle timeout of a client connection, whose client may have vanished.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What a machine needs to start its server, and start it again.
+/// The configuration that a machine needs to start and restart its server.
 #[derive(Clone)]
 pub struct Server {
     pub machine: u64,
     pub machines: Machines,
     pub timing: Timing,
-    /// How long what is overwritten can still be read.
+    /// History retention: how long overwritten revisions remain readable.
     pub history: Duration,
     pub token_key_pem: String,
     pub record: Record,
@@ -56,7 +56,7 @@ impl Dial for SimulatedDial {
     }
 }
 
-/// A machine as the membership records it.
+/// Returns the membership record of a machine.
 pub fn member(machine: u64) -> Member {
     let name = name(machine);
     Member {
@@ -75,12 +75,13 @@ fn no_node_tls() -> Result<Arc<rustls::ClientConfig>, rustls::Error> {
     Ok(Arc::new(config))
 }
 
-/// The server's process, from its start until it is crashed.
+/// Runs the server process until it is crashed.
 pub async fn run(server: Server) -> Exit {
     supervise(&server, serve(&server)).await
 }
 
-/// The life of a process that `serves` a replica: only a disk that refused a write may end it.
+/// Runs a server process whose replica `serves` starts. The only legitimate reason for it to exit is a failed disk
+/// write.
 pub async fn supervise(
     server: &Server,
     serves: impl Future<Output = anyhow::Result<Arc<Replica>>>,
@@ -105,11 +106,12 @@ pub async fn supervise(
     }
     server.record.note(&me, format_args!("exits: {reason}"));
     server.machines.mark_exited(server.machine);
-    // Whoever starts it again takes its tasks down first.
+    // The supervisor stops this process's tasks before restarting it.
     std::future::pending().await
 }
 
-/// An operator has gone back to an earlier release a moment too late: the next start is with one that knows the store.
+/// Handles a rollback that came too late, after the store was closed to the old release. The next start uses a release
+/// that supports the store.
 async fn handle_late_rollback(server: &Server, version: u32) -> Exit {
     let me = name(server.machine);
     let supported = RELEASES
@@ -125,7 +127,7 @@ async fn handle_late_rollback(server: &Server, version: u32) -> Exit {
     std::future::pending().await
 }
 
-/// Opens the replica on the machine's disk, lets its peers in, and notes what it does.
+/// Opens the replica on the machine's disk, serves its peers, and records its activity.
 pub async fn open(server: &Server) -> anyhow::Result<Arc<Replica>> {
     let Server {
         machine,
@@ -173,7 +175,7 @@ pub async fn open(server: &Server) -> anyhow::Result<Arc<Replica>> {
     Ok(replica)
 }
 
-/// An API without nodes and gateways.
+/// Returns the configuration of an API without nodes or gateways.
 pub fn api_config(server: &Server, replica: Arc<Replica>) -> anyhow::Result<ApiConfig> {
     Ok(ApiConfig {
         replica,
@@ -206,7 +208,7 @@ async fn serve(server: &Server) -> anyhow::Result<Arc<Replica>> {
     Ok(replica)
 }
 
-/// Proposes what only the next release knows, as often as it is let.
+/// Repeatedly proposes a command that only the next release supports.
 async fn propose_future_commands(replica: Arc<Replica>, record: Record) {
     const RETRY_INTERVAL: Duration = Duration::from_millis(250);
     loop {
@@ -242,11 +244,11 @@ async fn watch_leadership(replica: Arc<Replica>, machine: u64, record: Record) {
     }
 }
 
-/// Notes the state's hash after every batch that this server applies, and what was written.
+/// Records the state hash and the new writes after every batch that this server applies.
 async fn sample(replica: Arc<Replica>, disk: Arc<Disk>, record: Record) {
     let mut last = 0;
     loop {
-        // Nothing awaits between these two, so that they belong together.
+        // There is no await between these two reads, so they are consistent.
         let (status, state) = (replica.status(), disk.state_hash());
         let index = status.applied_index;
         if index != last {
@@ -261,7 +263,7 @@ async fn sample(replica: Arc<Replica>, disk: Arc<Disk>, record: Record) {
     }
 }
 
-/// Whoever leads makes what every cluster has, as the product's servers do.
+/// Creates the cluster's bootstrap objects once this server is the leader, as real servers do.
 pub async fn bootstrap(api: Arc<Api>, replica: Arc<Replica>, record: Record) {
     const RETRY_INTERVAL: Duration = Duration::from_millis(100);
     let mut leadership = replica.leadership();
@@ -337,7 +339,7 @@ fn raw_key(key: &str) -> Bytes {
     Bytes::from(format!("{RAW_PREFIX}{key}"))
 }
 
-/// `none`, or value and revision.
+/// Reads a raw key. Responds with `none`, or with the value and its revision.
 async fn raw_read(replica: &Replica, key: &str) -> Response<Body> {
     if let Err(error) = replica.read_barrier().await {
         return text(StatusCode::SERVICE_UNAVAILABLE, error.to_string());
@@ -358,8 +360,8 @@ async fn raw_read(replica: &Replica, key: &str) -> Response<Body> {
     }
 }
 
-/// One transaction; the code says how it ended: 200 with the revision, 409 for a failed comparison,
-/// 503 for surely not done, 504 for unknown.
+/// Runs a compare-and-swap on a raw key. Responds with 200 and the revision, 409 for a failed comparison, 503 if it
+/// definitely had no effect, or 504 if the outcome is unknown.
 async fn raw_swap(replica: &Replica, key: &str, expected: &str, value: &str) -> Response<Body> {
     let Ok(equals) = expected.parse() else {
         return text(StatusCode::BAD_REQUEST, expected.to_owned());

@@ -1,5 +1,5 @@
-//! Makes a failing world smaller: a shorter time of faults, fewer clients, fewer faults, for as long as the same
-//! property is violated. Deterministic, as the worlds are.
+//! Shrinks a failing simulation: shortens the fault phase and removes clients and faults for as long as the same
+//! property is violated. Like the simulation, it is deterministic.
 
 use std::collections::BTreeSet;
 
@@ -10,12 +10,12 @@ use rand_chacha::ChaCha8Rng;
 use crate::plan::{FaultNumbers, Plan, Planted, Reduction};
 use crate::runner::{self, Kind, Options};
 
-/// Worlds run at most; each is seconds.
+/// Maximum number of simulation runs. Each takes a few seconds.
 const MAX_RUNS: u64 = 200;
-/// The time of faults is tried in so many steps.
+/// Number of steps in which shorter fault phases are tried.
 const TIME_STEPS: u64 = 8;
 
-/// What a violation says before its account of the case.
+/// Returns the property name of a violation: the text before the details, without digits.
 fn property(violation: &str) -> String {
     let text = violation.split(": ").next().unwrap_or_default();
     text.chars().filter(|it| !it.is_ascii_digit()).collect()
@@ -24,18 +24,18 @@ fn property(violation: &str) -> String {
 struct Shrinker {
     seed: u64,
     planted: Option<Planted>,
-    /// One of these has to be violated.
+    /// The originally violated properties. A smaller run must violate at least one of them.
     properties: BTreeSet<String>,
     best: Reduction,
-    /// Numbers of the faults in the smallest world that fails.
+    /// Numbers of the faults in the smallest failing run.
     faults: Vec<u64>,
-    /// Their lines in its trace.
+    /// The trace lines of those faults.
     fault_lines: Vec<String>,
     runs: u64,
 }
 
 impl Shrinker {
-    /// Takes a smaller world where it still fails.
+    /// Runs a reduced simulation, and adopts the reduction if it still fails. Returns true in that case.
     fn attempt(&mut self, what: &str, reduction: Reduction) -> anyhow::Result<bool> {
         if self.runs >= MAX_RUNS || reduction == self.best {
             return Ok(false);
@@ -79,7 +79,7 @@ impl Shrinker {
         reduction
     }
 
-    /// Leaves out as many faults at a time as possible, at last one.
+    /// Removes faults in chunks of decreasing size, down to one at a time (delta debugging).
     fn fewer_faults(&mut self) -> anyhow::Result<()> {
         let mut chunk = self.faults.len();
         while chunk > 0 {
@@ -101,7 +101,7 @@ impl Shrinker {
     }
 }
 
-/// Shrinks a seed's world and prints the command that repeats what is left.
+/// Shrinks a failing seed, and prints the command that reproduces the minimal failure.
 pub fn shrink(seed: u64, planted: Option<Planted>, reduction: Reduction) -> anyhow::Result<()> {
     let mut random = ChaCha8Rng::seed_from_u64(seed);
     let plan = Plan::choose(&mut random, planted, &reduction);
@@ -109,7 +109,7 @@ pub fn shrink(seed: u64, planted: Option<Planted>, reduction: Reduction) -> anyh
         seed,
         planted,
         properties: BTreeSet::new(),
-        // Differs from any that is tried.
+        // A placeholder that differs from every reduction that is tried.
         best: Reduction {
             fault_ms: Some(u64::MAX),
             ..Reduction::default()

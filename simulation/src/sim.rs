@@ -1,5 +1,5 @@
-//! Machines in one thread, each with a runtime of its own, and one clock for all: it moves from event to event, so that
-//! a second in which little happens costs little.
+//! Discrete-event simulator: runs all hosts on one thread, each with its own Tokio runtime and a shared clock. The
+//! clock jumps from event to event, so idle time is cheap.
 
 mod idle;
 mod network;
@@ -18,17 +18,17 @@ use network::with;
 pub use network::{RETRANSMIT_TIMEOUT, lookup};
 pub use tcp::{TcpListener, TcpStream};
 
-/// What a world is asked about between two steps is as old as that at most.
+/// Length of one simulation step. The driver's view of the hosts is at most this old.
 const STEP_NS: u64 = 1_000_000;
-/// A machine with nothing to do is looked at so often: worlds also tell their machines things past the network.
+/// Interval at which an idle host is polled, because the driver also signals hosts outside the network.
 const IDLE_POLL_NS: u64 = 50_000_000;
 
-/// How the program on a machine ended.
+/// The exit result of a host's program.
 pub type Exit = Result<(), Box<dyn std::error::Error>>;
 type Program = Pin<Box<dyn Future<Output = Exit>>>;
 
 struct Process {
-    // Dropped in this order: tasks may look for their runtime until the end.
+    // Fields are dropped in this order. Tasks may access their runtime until the very end.
     runtime: Runtime,
     tasks: LocalSet,
     main: JoinHandle<Exit>,
@@ -53,12 +53,12 @@ impl Process {
 
 struct Host<'a> {
     name: String,
-    /// Makes the program anew; `None` for one that runs once.
+    /// Creates a new instance of the program. `None` for a program that runs only once.
     program: Option<Box<dyn Fn() -> Program + 'a>>,
     process: Option<Process>,
 }
 
-/// A network's character.
+/// Configuration of the simulated network.
 #[derive(Clone, Copy, Debug)]
 pub struct NetworkConfig {
     pub seed: u64,
@@ -71,7 +71,7 @@ pub struct Sim<'a> {
 }
 
 impl<'a> Sim<'a> {
-    /// One at a time in a thread.
+    /// Creates a simulator. A thread can have only one at a time.
     pub fn new(config: NetworkConfig) -> Sim<'a> {
         with(|network| network.reset(config));
         Sim {
@@ -89,7 +89,7 @@ impl<'a> Sim<'a> {
         self.hosts.insert(machine, host);
     }
 
-    /// A machine whose program can be started again.
+    /// Adds a host whose program can be restarted.
     pub fn host<F>(&mut self, name: impl AsRef<str>, program: impl Fn() -> F + 'a)
     where
         F: Future<Output = Exit> + 'static,
@@ -105,7 +105,7 @@ impl<'a> Sim<'a> {
         self.install(name, host);
     }
 
-    /// A machine that runs one program once.
+    /// Adds a host that runs its program once.
     pub fn client(&mut self, name: impl AsRef<str>, program: impl Future<Output = Exit> + 'static) {
         let name = name.as_ref();
         let process = Process::start(|| Box::pin(program)).ok();
@@ -117,7 +117,7 @@ impl<'a> Sim<'a> {
         self.install(name, host);
     }
 
-    /// The address of a machine, also before it is there.
+    /// Returns the IP address of a host, even if it has not been added yet.
     pub fn lookup(&self, name: impl AsRef<str>) -> std::net::IpAddr {
         lookup(name.as_ref())
     }
@@ -131,7 +131,7 @@ impl<'a> Sim<'a> {
         determinism::set_elapsed_ns(self.now_ns);
     }
 
-    /// Everything that happens within the next millisecond. An error if a program ended with one.
+    /// Runs all events of the next millisecond. Returns an error if a host's program failed.
     pub fn step(&mut self) -> Result<(), String> {
         let end_ns = self.now_ns + STEP_NS;
         loop {
@@ -149,7 +149,7 @@ impl<'a> Sim<'a> {
         Ok(())
     }
 
-    /// Lets a machine do all that it can do now.
+    /// Runs a host until it is idle.
     fn run(&mut self, machine: usize) -> Result<(), String> {
         let host = self.hosts.get_mut(&machine);
         let Some((host, process)) = host.and_then(|host| {
@@ -185,14 +185,14 @@ impl<'a> Sim<'a> {
         known.is_some_and(|(_, host)| host.process.is_some())
     }
 
-    /// Kills the program; the kernel closes its connections.
+    /// Kills a host's program. Its connections are closed, as the kernel would do.
     pub fn crash(&mut self, name: impl AsRef<str>) {
         if let Some((_, host)) = self.host_mut(name.as_ref()) {
             host.process = None;
         }
     }
 
-    /// The machine is gone in the middle of a word; whoever talks to it hears nothing until it is back.
+    /// Powers off a host without closing its connections. Its peers receive nothing until it is back.
     pub fn cut_power(&mut self, name: impl AsRef<str>) {
         if let Some((machine, host)) = self.host_mut(name.as_ref()) {
             with(|network| network.power(machine, false));
@@ -200,7 +200,7 @@ impl<'a> Sim<'a> {
         }
     }
 
-    /// Starts the program anew, with the machine if that has no power.
+    /// Restarts a host's program, and powers the host on if necessary.
     pub fn bounce(&mut self, name: impl AsRef<str>) {
         if let Some((machine, host)) = self.host_mut(name.as_ref()) {
             host.process = None;
@@ -213,7 +213,7 @@ impl<'a> Sim<'a> {
         }
     }
 
-    /// Nothing gets from one to the other. What is sent waits for the repair, as TCP would send it again.
+    /// Partitions the link in one direction. Data is delivered after the repair, as TCP would retransmit it.
     pub fn partition_oneway(&mut self, from: impl AsRef<str>, to: impl AsRef<str>) {
         with(|network| network.link(from.as_ref(), to.as_ref()).cut = true);
     }
@@ -248,7 +248,7 @@ impl<'a> Sim<'a> {
         });
     }
 
-    /// That share of all messages is lost at first, and sent again.
+    /// Sets the fraction of messages that are lost and retransmitted.
     pub fn set_link_fail_rate(&mut self, one: impl AsRef<str>, other: impl AsRef<str>, share: f64) {
         with(|network| {
             network.link(one.as_ref(), other.as_ref()).loss = share;

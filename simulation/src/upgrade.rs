@@ -1,5 +1,4 @@
-//! Programs of servers, exchanged while everything goes on: for those of a later release, and back to an earlier one for
-//! as long as the agreed level allows.
+//! Upgrades and rollbacks under load. A server may be rolled back only as far as the finalized cluster version allows.
 
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -7,13 +6,13 @@ use trireme_raft::Release;
 
 use crate::machine::Machines;
 
-/// From the first to the last.
+/// All releases, from oldest to newest.
 pub const RELEASES: [Release; 3] = [Release::First, Release::This, Release::Next];
 
 pub struct Upgrades {
     random: ChaCha8Rng,
     machines: Machines,
-    /// Mean pause between two exchanges; 0: there are none.
+    /// Mean interval between release changes. 0 disables them.
     pause_ms: u64,
     next_ms: u64,
 }
@@ -28,7 +27,7 @@ impl Upgrades {
         }
     }
 
-    /// To be called once for every step of the world in which things change.
+    /// Requests a release change if one is due. Call it once per simulation step during the fault phase.
     pub fn step(&mut self, now_ms: u64) {
         if self.pause_ms == 0 || now_ms < self.next_ms {
             return;
@@ -40,7 +39,8 @@ impl Upgrades {
         }
         let machine = self.random.random_range(1..=self.machines.count());
         let now = self.machines.release(machine);
-        // As an operator sees it, who asks for the level before taking a server back. It may rise in the next moment.
+        // Like an operator, check the cluster version before a rollback. It may still be finalized immediately
+        // afterwards.
         let finalized = self.machines.cluster_version();
         let candidates: Vec<Release> = match self.random.random_bool(0.6) {
             true => RELEASES

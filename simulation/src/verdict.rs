@@ -1,4 +1,4 @@
-//! The properties, checked once a world has come to its end.
+//! Runs the checkers on the recorded histories at the end of a simulation.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,21 +12,21 @@ use crate::disk::Disk;
 use crate::record::Record;
 use crate::server::RAW_PREFIX;
 
-/// Revisions read at a time.
+/// Number of revisions read at a time.
 const PAGE: usize = 1_000;
 
-/// The clients' keys.
+/// The key prefixes that the clients write to.
 const PREFIXES: [&str; 2] = [CONFIG_MAP_PREFIX, RAW_PREFIX];
 
-/// What a server's store holds of the clients' keys in the end.
+/// The final contents of a server's store for the clients' keys.
 pub struct Stored {
     pub state: BTreeMap<String, u64>,
-    /// What can still be read of how that came to be.
+    /// The writes that have not been compacted.
     pub writes: Vec<Write>,
     pub compacted: u64,
 }
 
-/// The value that a client wrote.
+/// Parses the value that a client wrote.
 fn value(key: &str, kv: &KeyValue) -> Option<u64> {
     if key.starts_with(RAW_PREFIX) {
         return std::str::from_utf8(&kv.value).ok()?.parse().ok();
@@ -45,7 +45,7 @@ fn end_of(prefix: &str) -> Vec<u8> {
     end
 }
 
-/// What was written to the clients' keys after a revision, as far as a store goes, and up to where that is.
+/// Returns the writes to the clients' keys after a revision, and the latest revision of the store.
 fn writes_after(disk: &Disk, mut after: u64) -> anyhow::Result<(Vec<Write>, u64)> {
     let mut writes = Vec::new();
     loop {
@@ -79,7 +79,8 @@ fn writes_after(disk: &Disk, mut after: u64) -> anyhow::Result<(Vec<Write>, u64)
     }
 }
 
-/// Notes what a store has that nobody has noted: in the end, most of it is compacted.
+/// Records a store's writes that are not recorded yet. This happens during the run, because most of them are compacted
+/// by the end.
 pub fn record_writes(record: &Record, disk: &Disk) {
     let through = record.lock().written_through;
     match writes_after(disk, through) {
@@ -94,7 +95,7 @@ pub fn record_writes(record: &Record, disk: &Disk) {
     }
 }
 
-/// Reads the store itself, not a server.
+/// Reads the final state directly from a disk, bypassing the server.
 pub fn stored(disk: &Disk) -> anyhow::Result<Stored> {
     let mut meta = None;
     disk.with_state(&mut |view| meta = Some(trireme_state::meta(view)));
@@ -128,7 +129,7 @@ pub fn stored(disk: &Disk) -> anyhow::Result<Stored> {
     })
 }
 
-/// The revision of the newest write to a ConfigMap.
+/// Returns the revision of the latest write to a ConfigMap.
 pub fn newest_config_map(record: &Record) -> u64 {
     let recorded = record.lock();
     let config_maps = recorded
@@ -141,7 +142,7 @@ pub fn newest_config_map(record: &Record) -> u64 {
         .unwrap_or_default()
 }
 
-/// What a store can still tell must be what was written.
+/// Checks that the store's uncompacted history equals the recorded writes.
 fn same_history(written: &[Write], stored: &Stored) -> Result<(), String> {
     let readable = |writes: &[Write]| -> BTreeSet<Write> {
         let after = writes
@@ -157,7 +158,7 @@ fn same_history(written: &[Write], stored: &Stored) -> Result<(), String> {
     }
 }
 
-/// Adds what does not hold among the servers themselves to the record's violations.
+/// Runs the consensus checkers and records their violations.
 pub fn check_consensus(record: &Record) {
     let (leaders, states, versions) = {
         let recorded = record.lock();
@@ -178,7 +179,7 @@ pub fn check_consensus(record: &Record) {
     }
 }
 
-/// Adds what does not hold to the record's violations.
+/// Runs all checkers and records their violations.
 pub fn check(record: &Record, stored: &Stored) {
     check_consensus(record);
     let mut found: Vec<String> = Vec::new();

@@ -1,6 +1,5 @@
-//! A watcher's host: follows the ConfigMaps through whichever server it reaches, and resumes where
-//! it was when a stream ends. Now and then it is away for so long that this is compacted: then it lists
-//! everything anew.
+//! A simulated informer. It watches the ConfigMaps through any reachable server, and resumes from its last revision
+//! when a stream ends. It occasionally disconnects for so long that this revision is compacted, and then relists.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,21 +17,21 @@ use crate::lister::Lister;
 use crate::record::Record;
 use crate::sim::Exit;
 
-/// A stream that says nothing for so long is given up: the network loses goodbyes.
+/// Idle timeout of a watch stream. It is needed because the network may lose the connection close.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(1_500);
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(2_000);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// A stream is ended after at most so long, as by a client that starts again.
+/// Maximum duration of a watch stream, which simulates a client restart.
 const SESSION_MS: u64 = 6_000;
 
 pub struct WatchClient {
     pub id: u64,
     pub servers: u64,
     pub seed: u64,
-    /// How long what is overwritten can still be read.
+    /// History retention: how long overwritten revisions remain readable.
     pub history: Duration,
     pub record: Record,
-    /// The watch may end once it has delivered this revision.
+    /// The watcher may stop once it has received this revision.
     pub last_revision: Arc<AtomicU64>,
 }
 
@@ -41,7 +40,7 @@ impl WatchClient {
         at >= self.last_revision.load(Ordering::Relaxed)
     }
 
-    /// Away for a while, unless the world comes to its end.
+    /// Stays disconnected for the given time, or until the simulation is ending.
     async fn stay_disconnected(&self, mut left: Duration) {
         while !left.is_zero() && self.last_revision.load(Ordering::Relaxed) == u64::MAX {
             let now = left.min(IDLE_TIMEOUT);
@@ -68,7 +67,7 @@ pub async fn run(client: WatchClient) -> Exit {
         last_revision: &client.last_revision,
     };
     let mut view: Option<View> = None;
-    // What the next session begins with.
+    // The list result that the next watch session starts from.
     let mut listed = None;
     loop {
         if let Some(view) = &view
@@ -116,7 +115,7 @@ pub async fn run(client: WatchClient) -> Exit {
     Ok(())
 }
 
-/// What an informer does with an event.
+/// Applies a watch event to the view, as an informer does.
 fn apply_observation(view: &mut View, observed: &Observation) {
     let revision = match observed {
         Observation::Event(Write {
@@ -135,7 +134,7 @@ fn apply_observation(view: &mut View, observed: &Observation) {
     view.revision = view.revision.max(revision);
 }
 
-/// One stream until it ends.
+/// Runs one watch stream until it ends.
 async fn session(
     client: &WatchClient,
     connection: &mut Connection,
@@ -203,7 +202,7 @@ async fn session(
     session
 }
 
-/// What a line says; an error with whether the revision has been compacted.
+/// Parses a line of a watch stream. An `ERROR` event yields `Err`, with true if the revision has been compacted.
 fn observation(line: &[u8]) -> Option<Result<Observation, bool>> {
     let event: Value = serde_json::from_slice(line).ok()?;
     let object = &event["object"];

@@ -1,4 +1,4 @@
-//! A world from its first moment to its verdict.
+//! Driver of a server simulation: startup, fault phase, healing, liveness checks and the final verdict.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -25,23 +25,23 @@ use crate::upgrade::{RELEASES, Upgrades};
 use crate::verdict;
 use crate::watcher::{self, WatchClient};
 
-/// A new cluster leads and writes within this.
+/// Time within which a new cluster must elect a leader and acknowledge writes.
 const START_MS: u64 = 10_000;
-/// After everything has healed: writes are acknowledged again, and all replicas are the same.
+/// Time after healing within which writes must succeed again and all replicas must converge.
 const HEAL_MS: u64 = 15_000;
 
-/// What the world waits for is looked at that often.
+/// Interval at which wait conditions are checked.
 const POLL_MS: u64 = 5;
-/// After healing, a change of the membership that is half done is finished within this.
+/// Time after healing within which an interrupted membership change must complete.
 const CHANGE_MS: u64 = 30_000;
-/// A server is back as another release within this, and the others have a leader again.
+/// Time for a server to restart with another release and for the cluster to have a leader again.
 const UPGRADE_MS: u64 = 5_000;
-/// With all disks full: when refusals have come through to everybody, and how long is looked then.
+/// With all disks full: the time for all servers to start rejecting writes, and the observation period that follows.
 const FULL_SETTLE_MS: u64 = 2_500;
 const FULL_OBSERVE_MS: u64 = 2_000;
-/// Once there is room again, writes are acknowledged within this.
+/// Time within which writes must succeed again after disk space is freed.
 const DISK_RECOVERY_MS: u64 = 5_000;
-/// No server is further behind the leader than this while all is well: what a few clients write in a moment.
+/// Maximum lag of a healthy follower in log entries, about what a few clients write in an instant.
 const MAX_LAG_ENTRIES: u64 = 20;
 
 struct World<'a> {
@@ -56,7 +56,7 @@ impl World<'_> {
         self.sim.elapsed().as_millis() as u64
     }
 
-    /// Steps until `done` says so; false when it has not within the limit.
+    /// Runs the simulation until `done` returns true. Returns false on timeout.
     fn until(&mut self, limit_ms: u64, faulty: bool, mut done: impl FnMut() -> bool) -> bool {
         let end_ms = self.now_ms() + limit_ms;
         while self.now_ms() < end_ms {
@@ -78,8 +78,8 @@ impl World<'_> {
         false
     }
 
-    /// All disks are full for a while and nothing else is wrong: writes are refused and say why, reads go on,
-    /// and with the room the writes come back.
+    /// Fills all disks with no other faults. Writes must be rejected with a disk-full error, reads must continue, and
+    /// writes must resume when space is freed.
     fn fill_disks(&mut self, machines: &Machines, free_bytes: u64) {
         self.record.fault(
             "full",
@@ -122,7 +122,7 @@ impl World<'_> {
         }
     }
 
-    /// All servers become of one release, one after the other.
+    /// Performs a rolling upgrade of all servers to one release.
     fn upgrade_all(&mut self, machines: &Machines, release: Release) {
         for machine in 1..=machines.count() {
             if machines.release(machine) != release {
@@ -139,7 +139,7 @@ impl World<'_> {
         }
     }
 
-    /// The leader dies and nothing else is wrong: how long it takes until a write is acknowledged.
+    /// Kills the leader with no other faults, and returns the time until a write is acknowledged.
     fn kill_leader(&mut self, machines: &Machines, timing: &Timing) -> u64 {
         if !self.until(HEAL_MS, false, || is_caught_up(machines)) {
             self.record.violation(format_args!(
@@ -149,7 +149,8 @@ impl World<'_> {
         let Some(leader) = machines.leader() else {
             return 0;
         };
-        // Its lease and four elections: in one of 25 nobody wins, so it is longer once in a hundred thousand times.
+        // Allow for the leader lease and four elections. One election in 25 has no winner, so this limit is exceeded
+        // about once in 100,000 runs.
         let limit_ms = 5 * timing.election_max_ms;
         let killed_ms = self.now_ms();
         let World { sim, faults, .. } = self;
@@ -174,13 +175,13 @@ impl World<'_> {
     }
 }
 
-/// Hosts that the clients share.
+/// Number of hosts that the clients share.
 const CLIENT_HOSTS: u64 = 2;
 const OPERATOR_HOST: &str = "operator";
-/// Of so many looks one is at whether the servers are the same, for that hashes whole states.
+/// Convergence is checked only at every n-th poll, because it hashes whole states.
 const POLLS_PER_DIGEST: u64 = 4;
 
-/// All servers run and follow one leader closely.
+/// Returns true if all servers are running and are caught up with the same leader.
 fn is_caught_up(machines: &Machines) -> bool {
     let replicas = machines.running();
     let statuses: Vec<_> = replicas
@@ -199,7 +200,8 @@ fn is_caught_up(machines: &Machines) -> bool {
         })
 }
 
-/// One leader whom all follow, all voters and nobody else, and the same state at the same index.
+/// Returns true if all servers follow the same leader, the members are exactly the installed servers as voters, and all
+/// have the same state at the same index.
 fn converged(machines: &Machines) -> bool {
     let replicas = machines.running();
     if replicas.len() as u64 != machines.count() {
@@ -236,7 +238,7 @@ fn converged(machines: &Machines) -> bool {
         .all(|digest| digest.is_ok() && *digest == digests[0])
 }
 
-/// What runs on a clients' host.
+/// Runs the clients and watchers of one host.
 async fn run_clients(clients: Vec<Client>, watchers: Vec<WatchClient>) -> Exit {
     let mut tasks = tokio::task::JoinSet::new();
     for client in clients {
@@ -251,7 +253,7 @@ async fn run_clients(clients: Vec<Client>, watchers: Vec<WatchClient>) -> Exit {
     Ok(())
 }
 
-/// Must be called on a fresh thread of a process that runs nothing else.
+/// Runs the simulation for one seed. Call it on a new thread of a process that runs nothing else.
 pub fn run(seed: u64, planted: Option<Planted>, reduction: &Reduction) -> anyhow::Result<Outcome> {
     determinism::begin(seed);
     let mut random = ChaCha8Rng::seed_from_u64(seed);
@@ -400,7 +402,7 @@ pub fn run(seed: u64, planted: Option<Planted>, reduction: &Reduction) -> anyhow
     }
     let failover_ms = world.kill_leader(&machines, &plan.timing);
     stop.store(true, Ordering::Relaxed);
-    // A client that is in an operation ends after it, and what it left is applied or given up.
+    // Each client finishes its current operation, which is then either applied or abandoned.
     let mut steps = 0;
     let mut is_converged = || {
         steps += 1;
@@ -411,7 +413,7 @@ pub fn run(seed: u64, planted: Option<Planted>, reduction: &Reduction) -> anyhow
             "the servers did not converge within {HEAL_MS} ms of healing"
         ));
     }
-    // Operations of unknown outcome may still be under way; nothing new comes.
+    // Operations with unknown outcomes may still be in flight, but no new ones start.
     let quiet_ms = plan.timing.propose_ms + 2_000;
     world.until(quiet_ms, false, || false);
     if !world.until(HEAL_MS, false, is_converged) {

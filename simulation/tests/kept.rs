@@ -1,11 +1,13 @@
-//! Kept seeds must show the bug that they were kept for while it is put back, and hold without it.
+//! Regression seeds and planted bugs. A regression seed must reproduce its bug while that bug is planted, and pass
+//! without it.
 
 use std::process::{Command, Output};
 
-/// Each of these bugs is found by one of the first so many seeds. Of the first ten, six find the first of them.
+/// The planted server bugs, each with the number of seeds within which it must be found. Six of the first ten seeds
+/// find the first bug.
 const WORLD_BUGS_WITHIN: [(&str, &str); 2] = [("leader_restore", "5"), ("level_unasked", "10")];
 
-/// Each of the decisions' planted bugs is found by one of the first so many seeds, by what it breaks.
+/// Number of seeds within which each planted controller bug must be found, through the violation listed for it.
 const CONTROLLER_BUGS_WITHIN: &str = "16";
 const CONTROLLER_BUGS: [(&str, &str); 4] = [
     ("silent-pod-replaced", "is running twice"),
@@ -14,7 +16,7 @@ const CONTROLLER_BUGS: [(&str, &str); 4] = [
     ("eviction-forgotten", "healthy pods are left"),
 ];
 
-/// Each of the proxies' planted bugs is found by one of the first so many seeds.
+/// Number of seeds within which each planted proxy bug must be found.
 const PROXY_BUGS_WITHIN: &str = "20";
 
 fn world(arguments: &[&str]) -> Output {
@@ -61,7 +63,7 @@ fn regression_seeds_reproduce_the_leader_restore_bug() {
                 || printed.contains("VIOLATES no acknowledged write is lost"),
             "seed {seed} violates a different property: {printed}"
         );
-        // Without the bug the same seed holds.
+        // The same seed passes without the planted bug.
         let output = world(&["--seed", &seed]);
         assert!(output.status.success(), "{}", self::output_text(&output));
     }
@@ -75,7 +77,7 @@ fn every_planted_bug_of_servers_is_found_in_a_few_seeds() {
     }
 }
 
-/// What is left of a failing world fails by itself, with the command that is printed.
+/// The command that shrinking prints must reproduce the failure by itself.
 #[test]
 fn a_failing_simulation_is_shrunk() {
     let seed = &seeds("leader_restore")[0];
@@ -143,7 +145,7 @@ fn every_planted_bug_of_controllers_is_found_in_a_few_seeds() {
             "{bug} was found through a different violation: {printed}"
         );
     }
-    // None was forgotten here.
+    // Check that the list above contains every planted bug.
     let all = output_text(&simulation("logic", &["--planted", "?"]));
     let names = CONTROLLER_BUGS.map(|(bug, _)| bug).join(", ");
     assert!(all.contains(&format!("one of {names}, all")), "{all}");

@@ -1,4 +1,4 @@
-//! Compiles the wire types without protoc.
+//! Compiles the etcd protobuf definitions without `protoc`.
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let descriptors = protox::compile(["proto/etcd.proto"], ["proto"])?;

@@ -1,5 +1,5 @@
-//! Which servers are of use. One whose process is stopped still accepts connections, and one that has lost the others
-//! answers that it is not ready.
+//! Health checks for the load balancer's backends. A TCP connect is not enough: a stopped process still accepts
+//! connections, and a server without quorum only reports that in `/readyz`.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -15,11 +15,11 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio_rustls::TlsConnector;
 
-/// Between two questions to a server.
+/// Interval between health checks of a server.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// For the answer; without a leader a server takes its time.
+/// Timeout for a health check. A server without a leader responds slowly.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
-/// So many bad answers in a row make a server one of no use: an election costs one.
+/// Number of consecutive failed checks that mark a server unhealthy. A leader election can cause one failure.
 const FAILURE_THRESHOLD: u32 = 2;
 
 pub struct Server {
@@ -46,14 +46,14 @@ impl Server {
         }
     }
 
-    /// Ends when the server is of no use.
+    /// Waits until the server is unhealthy.
     pub async fn wait_until_unhealthy(&self) {
         let mut unhealthy = self.unhealthy.subscribe();
         // The sender lives as long as this server.
         unhealthy.wait_for(|unhealthy| *unhealthy).await.ok();
     }
 
-    /// Asks for as long as it is polled.
+    /// Checks the server's health periodically until the future is dropped.
     pub async fn run_health_checks(self: Arc<Self>, tls: TlsConnector) {
         let (mut cached, mut failures) = (None, 0);
         loop {
@@ -73,7 +73,7 @@ impl Server {
 
 type Connection = SendRequest<Empty<Bytes>>;
 
-/// An error if the server is not ready, or not there; otherwise the connection, for the next time.
+/// Requests `/readyz`. Returns the connection for reuse, or an error if the server is unreachable or not ready.
 async fn check_ready(
     address: SocketAddr,
     tls: &TlsConnector,
@@ -85,7 +85,7 @@ async fn check_ready(
             let stream = TcpStream::connect(address).await?;
             let stream = tls.connect(ServerName::from(address.ip()), stream).await?;
             let (sender, connection) = handshake(TokioIo::new(stream)).await?;
-            // It ends with the sender.
+            // The task exits when the sender is dropped.
             tokio::spawn(async move { connection.await.ok() });
             sender
         }
@@ -93,7 +93,7 @@ async fn check_ready(
     connection.ready().await?;
     let request = http::Request::get("/readyz").header("host", address.to_string());
     let response = connection.send_request(request.body(Empty::new())?).await?;
-    // One that answers nobody without a name cannot be asked more than whether it is there.
+    // If anonymous requests are disabled, a 401 response is the only available evidence that the server is up.
     let code = response.status();
     let rejects_anonymous = code == http::StatusCode::UNAUTHORIZED;
     ensure!(code.is_success() || rejects_anonymous, "{code}");

@@ -1,4 +1,4 @@
-//! The balancer's backends: the configured addresses and the cluster's current members.
+//! Backends of the load balancer: the configured addresses and the cluster's current members.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -29,7 +29,8 @@ fn ranked(
         let is_local = listen.ip().is_unspecified() && address.ip().is_loopback();
         address == listen || (is_local && address.port() == listen.port())
     };
-    // Next to a configured member, another configured address is more likely a server that is still joining.
+    // If a configured address is a member, the other configured addresses are more likely servers that are still
+    // joining than load balancers.
     let names_a_member = configured.iter().any(|it| known.members.contains(it));
     let candidates = known.candidates(configured).into_iter();
     let ranked = candidates.filter_map(|text| {

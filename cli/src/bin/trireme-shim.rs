@@ -1,4 +1,5 @@
-//! A container's shim, which is `trireme shim` too: no container waits until what only servers need is loaded, nor keeps it.
+//! The container shim as a separate binary, equivalent to `trireme shim`. Containers then neither wait for server-only
+//! code to load nor keep it in memory.
 
 #![forbid(unsafe_code)]
 

@@ -1,4 +1,4 @@
-//! `trireme certificates rotate`: another authority for the cluster, while it serves.
+//! CA rotation (`trireme certificates rotate`): replaces the cluster CA without downtime.
 
 use std::path::Path;
 use std::time::{Duration, SystemTime};
@@ -9,15 +9,15 @@ use trireme_client::{Client, ClientConfig};
 use trireme_identity::{CertificateAuthority, Validity};
 use trireme_server::Directory;
 
-/// Nodes ask for the authority every hour.
+/// Time allowed for a new CA to reach all nodes, which fetch the CA bundle every hour.
 const CA_PROPAGATION_DELAY: Duration = Duration::from_secs(2 * 3600);
 
 #[derive(Args, Debug)]
 pub struct Options {
-    /// Forget the authorities before this one: what they have certified is good no more
+    /// Stop trusting previous CAs. Certificates that they issued become invalid
     #[arg(long)]
     finish: bool,
-    /// Do so though nodes may not have learned of the new one yet; those that were restarted have
+    /// Finish without waiting for nodes to fetch the new CA. Restart all nodes first
     #[arg(long, requires = "finish")]
     now: bool,
 }
@@ -34,7 +34,7 @@ pub async fn run(options: Options, data: &Path) -> Result<()> {
     let ca = CertificateAuthority::from_pem(&own.certificate_pem, &own.key_pem)?;
     let now = SystemTime::now();
     let next = if options.finish {
-        // A certificate begins an hour early, for clocks that are late.
+        // Certificates are backdated by an hour to tolerate clock skew.
         let issued_at = Validity::of(&own.certificate_pem)?.begins + Duration::from_secs(3600);
         let wait = (issued_at + CA_PROPAGATION_DELAY)
             .duration_since(now)
@@ -58,7 +58,7 @@ pub async fn run(options: Options, data: &Path) -> Result<()> {
     let identity = directory.identity()?.context("server.json is missing")?;
     let client = |servers: Vec<String>| -> Result<Client> {
         let credentials = (admin.certificate_pem.as_str(), admin.key_pem.as_str());
-        // It has to believe servers of either authority.
+        // The client must trust server certificates from both CAs.
         let tls = trireme_client::client_config(&own.certificate_pem, Some(credentials))?;
         Ok(Client::new(ClientConfig::new(servers, tls, "trireme"))?)
     };
@@ -80,7 +80,7 @@ pub async fn run(options: Options, data: &Path) -> Result<()> {
         );
         addresses.push((server.name.clone(), server.api_address.clone()));
     }
-    // This one last: until then it can be tried again.
+    // Update the local server last, so that the command can be retried until then.
     addresses.sort_by_key(|(_, address)| *address == identity.api_address);
     for (name, address) in addresses {
         let set = client(vec![address])?;

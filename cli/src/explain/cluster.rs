@@ -1,4 +1,4 @@
-//! The cluster as the scheduler sees it, read with the user's own rights, all of it as it was at one revision.
+//! Snapshot of the scheduler's view of the cluster, read at a single revision with the user's own permissions.
 
 use anyhow::{Result, bail};
 use serde_json::{Value, json};
@@ -10,11 +10,11 @@ use trireme_model::scheduler::{CONFIG_MAP, CONFIG_NAMESPACE};
 pub struct Snapshot {
     pub view: View,
     pub revision: String,
-    /// What the user may not read, so that it counts for nothing.
+    /// Resources that the user is not allowed to read. The explanation ignores them.
     pub unread: Vec<String>,
 }
 
-/// Reads the kinds. Of what is in namespaces, who may not list all is content with `namespace`.
+/// Lists `kinds`. If the user cannot list a namespaced kind cluster-wide, only `namespace` is listed.
 pub async fn read(client: &Client, kinds: &[&'static Kind], namespace: &str) -> Result<Snapshot> {
     let mut snapshot = Snapshot {
         view: View::new(now()),
@@ -25,7 +25,7 @@ pub async fn read(client: &Client, kinds: &[&'static Kind], namespace: &str) -> 
         let Some(list) = list(client, kind, namespace, &mut snapshot).await? else {
             continue;
         };
-        // The first list is the newest, and all others are of its revision.
+        // The first list returns the latest revision, and all later lists use the same one.
         if snapshot.revision.is_empty() {
             snapshot.revision = list.resource_version;
         }
@@ -43,7 +43,7 @@ pub async fn read(client: &Client, kinds: &[&'static Kind], namespace: &str) -> 
     Ok(snapshot)
 }
 
-/// The one ConfigMap that counts: it says how the schedulers choose.
+/// Reads the ConfigMap with the scheduler configuration, the only ConfigMap that affects scheduling.
 async fn read_scheduler_config(client: &Client, snapshot: &mut Snapshot) -> Result<()> {
     let (kind, namespace, name) = (kinds::CONFIG_MAP, CONFIG_NAMESPACE, CONFIG_MAP);
     match client.get(kind, namespace, name).await {
@@ -91,14 +91,14 @@ async fn list(
 }
 
 impl Snapshot {
-    /// Two kinds can have one name.
+    /// Records an unreadable resource, once: two kinds can have the same name.
     fn record_unreadable(&mut self, resource: String) {
         if !self.unread.contains(&resource) {
             self.unread.push(resource);
         }
     }
 
-    /// What is said about what was not read, below everything else.
+    /// Returns the footer that lists the unreadable resources.
     pub fn unreadable_footer(&self) -> String {
         match self.unread.as_slice() {
             [] => String::new(),
@@ -109,7 +109,7 @@ impl Snapshot {
         }
     }
 
-    /// For programs: the revision and what was not read, with what was found.
+    /// Returns the JSON output: the revision, the unreadable resources, and `found` under the key `name`.
     pub fn document(&self, name: &str, found: &impl serde::Serialize) -> Result<Value> {
         let mut document = json!({"revision": self.revision, "unread": self.unread});
         document[name] = serde_json::to_value(found)?;

@@ -1,4 +1,5 @@
-//! Manifests as people keep them: files of several documents, in any encoding that editors save.
+//! Parses and validates manifest files for `--what-if`: multiple documents per file, in any encoding that editors
+//! commonly save.
 
 use std::io::Read;
 use std::path::Path;
@@ -13,14 +14,14 @@ use trireme_model::{defaults, meta, strategy, validate};
 
 #[derive(Debug, Default)]
 pub struct Manifests {
-    /// What pods depend on, as the API would take it.
+    /// Objects that affect scheduling, validated as the API server would.
     pub objects: Vec<(Kind, Value)>,
     pub priority_classes: Vec<Value>,
-    /// Everything else, by name.
+    /// Kind and name of every other object.
     pub others: Vec<String>,
 }
 
-/// Reads a file; `-` is standard input.
+/// Reads the manifests in `file`; `-` means standard input.
 pub fn read(file: &Path, namespace: &str) -> Result<Manifests> {
     let is_stdin = file == Path::new("-");
     let mut bytes = Vec::new();
@@ -48,7 +49,7 @@ fn parse(file: &str, bytes: &[u8], namespace: &str) -> Result<Manifests> {
                 continue;
             }
         };
-        // As `kubectl get -o yaml` writes several.
+        // Expand lists, as written by `kubectl get -o yaml`.
         let items = object["items"].as_array().cloned();
         let found = match items {
             Some(items) if meta::kind(&object).ends_with("List") => items,

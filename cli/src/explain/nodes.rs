@@ -1,5 +1,4 @@
-//! What the nodes of a cluster say to a pod, as text: scores side by side, and together those that refuse it for the same
-//! reasons.
+//! Formats the scheduler's per-node results for a pod: a table of scores, and the rejected nodes grouped by reason.
 
 use std::collections::BTreeMap;
 
@@ -7,14 +6,15 @@ use trireme_controllers::scheduler::{Explanation, NodeExplanation};
 
 use crate::output::table;
 
-/// Nodes side by side that a usual terminal has room for.
+/// Maximum number of node columns, so that the table fits a typical terminal.
 const MAX_COLUMNS: usize = 5;
-/// Nodes that are named before the rest of them is counted.
+/// Maximum number of nodes listed by name; the rest are counted.
 const MAX_NAMES: usize = 3;
-/// Lines of refusals; where amounts make more of them, those of one node are an example for all.
+/// Maximum number of rejection lines. Above it, nodes are grouped without their resource amounts, and one node serves
+/// as the example.
 const MAX_LINES: usize = 12;
 
-/// The scores by plugin: first of the node that the pod has or gets, then of the best others.
+/// Formats the scores by plugin: first for the pod's current or next node, then for the best other nodes.
 pub fn scores(explanation: &Explanation) -> String {
     let own = explanation.node.as_ref().or(explanation.next.as_ref());
     let fitting = explanation.nodes.iter().filter(|it| it.reasons.is_empty());
@@ -39,10 +39,10 @@ pub fn scores(explanation: &Explanation) -> String {
     table(&headings, &rows)
 }
 
-/// What is wrong with a node, with the amounts or without.
+/// Formats the reasons why a node was rejected, optionally with resource amounts.
 fn rejection_reasons(node: &NodeExplanation, with_amounts: bool) -> String {
     let reasons = node.reasons.iter().map(|it| {
-        // Kubernetes counts nodes before these words.
+        // Kubernetes prefixes these messages with a node count.
         let reason = it.reason.trim_start_matches("node(s) ");
         match it.detail.as_str() {
             detail if with_amounts && !detail.is_empty() => format!("{reason}: {detail}"),
@@ -52,7 +52,7 @@ fn rejection_reasons(node: &NodeExplanation, with_amounts: bool) -> String {
     reasons.collect::<Vec<_>>().join("; ")
 }
 
-/// The nodes that do not take the pod, and why, in indented lines.
+/// Formats the nodes that were rejected for the pod, with their reasons, as indented lines.
 pub fn rejections(explanation: &Explanation) -> String {
     let grouped = |with_amounts: bool| {
         let mut grouped: BTreeMap<String, Vec<&NodeExplanation>> = BTreeMap::new();
@@ -89,7 +89,7 @@ fn abbreviate_names(names: &[&str]) -> String {
     }
 }
 
-/// What would help, if anything is known to.
+/// Formats the suggestions for making the pod schedulable, if there are any.
 pub fn suggestions(explanation: &Explanation) -> String {
     let help = explanation.help.iter();
     let help: String = help.map(|line| format!("  {line}\n")).collect();

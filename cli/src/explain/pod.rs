@@ -1,4 +1,4 @@
-//! `trireme explain pod/NAME`.
+//! `trireme explain pod/NAME`: explains a pod's scheduling.
 
 use anyhow::{Context, Result};
 use trireme_client::Client;

@@ -1,4 +1,4 @@
-//! `trireme explain route`.
+//! `trireme explain route`: shows how the mesh routes a request.
 
 use anyhow::{Context, Result};
 use clap::Args;
@@ -9,16 +9,16 @@ use crate::output::Format;
 
 #[derive(Args, Debug)]
 pub struct Route {
-    /// Whose request: deploy/NAME or pod/NAME
+    /// Workload that sends the request: deploy/NAME or pod/NAME
     #[arg(long)]
     from: String,
-    /// Its namespace [default: the context's]
+    /// Namespace of the workload [default: the context's namespace]
     #[arg(long, short)]
     namespace: Option<String>,
-    /// The request's URL, as the workload would write it
+    /// URL of the request, as the workload would specify it
     #[arg(long)]
     to: String,
-    /// A header, as NAME:VALUE (repeat for more)
+    /// Request header, as NAME:VALUE; can be repeated
     #[arg(long = "header", short = 'H')]
     headers: Vec<String>,
     /// HTTP method of the request

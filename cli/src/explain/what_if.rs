@@ -1,4 +1,4 @@
-//! `trireme explain --what-if FILE`.
+//! `trireme explain --what-if FILE`: simulates scheduling the pods of a manifest file.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,7 @@ pub async fn run(
     output: Format,
 ) -> Result<()> {
     let mut read = scheduler::required_kinds().to_vec();
-    // What the manifests may change.
+    // Also read the kinds that the manifests may update.
     read.extend([
         kinds::DEPLOYMENT,
         kinds::STATEFUL_SET,
@@ -73,14 +73,14 @@ pub async fn run(
     Ok(())
 }
 
-/// The class that a pod or the pods of a workload ask for.
+/// Returns the `priorityClassName` of a pod or of a workload's pod template.
 fn priority_class_name(object: &Value) -> &str {
     let spec = &object["spec"];
     let of_pods = spec.pointer("/template/spec").unwrap_or(spec);
     of_pods["priorityClassName"].as_str().unwrap_or_default()
 }
 
-/// Writes into a pod what its class says, as the API does.
+/// Sets a pod's priority and preemption policy from its PriorityClass, like the Priority admission plugin.
 fn prioritize(pod: &mut Value, classes: &[Value]) {
     let named = priority_class_name(pod);
     let class = classes.iter().find(|class| match named {

@@ -1,4 +1,4 @@
-//! `trireme image build`.
+//! `trireme image build`: builds an image from a Dockerfile.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -12,27 +12,27 @@ use super::build_sandbox::BuildSandbox;
 use super::store::{LocalStores, short_id, short_name};
 use crate::output::format_megabytes;
 
-/// The time that no file of an image is younger than, where it is set: reproducible-builds.org says how.
+/// Environment variable that caps the timestamps of files in the image, as specified by reproducible-builds.org.
 const EPOCH: &str = "SOURCE_DATE_EPOCH";
 
 #[derive(Args, Debug)]
 pub struct Options {
-    /// The folder that COPY takes files from
+    /// Build context: the directory that COPY reads from
     #[arg(value_name = "DIR")]
     context: PathBuf,
-    /// Name and tag of the image; may be given several times
+    /// Name and tag of the image; can be repeated
     #[arg(long = "tag", short, required = true, value_name = "NAME:TAG")]
     tags: Vec<String>,
-    /// The Dockerfile, `-` for the standard input [default: DIR/Dockerfile]
+    /// Path to the Dockerfile; `-` means standard input [default: DIR/Dockerfile]
     #[arg(long, short, value_name = "FILE")]
     file: Option<PathBuf>,
-    /// A value for an ARG; without one, that of the environment
+    /// Value for an ARG instruction; with only NAME, the value comes from the environment
     #[arg(long = "build-arg", value_name = "NAME=VALUE")]
     arguments: Vec<String>,
-    /// The stage to end with
+    /// Build stage to stop at
     #[arg(long, value_name = "STAGE")]
     target: Option<String>,
-    /// Do everything again, also what an earlier build did
+    /// Do not use the build cache
     #[arg(long)]
     no_cache: bool,
 }
@@ -46,7 +46,7 @@ impl Options {
         for argument in &self.arguments {
             match argument.split_once('=') {
                 Some((name, value)) => drop(values.insert(name.to_owned(), value.to_owned())),
-                // One that is not set is as if it were not given.
+                // An unset variable is ignored.
                 None => values.extend(std::env::var(argument).map(|it| (argument.clone(), it))),
             }
         }
@@ -74,7 +74,7 @@ pub async fn run(
     let mut building = stores.store.build(&build_options, &sandbox);
     let built = tokio::select! {
         built = &mut building => built.map_err(anyhow::Error::from),
-        // A program is ended, and then the build by itself.
+        // If a command is running, the sandbox kills it and the build then fails by itself.
         () = shutdown.cancelled() => match sandbox.is_busy() {
             true => building.as_mut().await.map_err(anyhow::Error::from),
             false => Err(anyhow::anyhow!("interrupted")),

@@ -1,4 +1,4 @@
-//! The network of a build's programs: a namespace of their own behind this machine's address.
+//! Network for the `RUN` steps of a build: a separate network namespace, masqueraded behind this machine's address.
 
 use std::fs::File;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -12,17 +12,18 @@ use trireme_network::{Cidr, firewall, topology};
 
 use crate::up::{network, record};
 
-/// 10.89.N.0/24, after those that `trireme up` chooses from: as many builds at once.
+/// Values of N in 10.89.N.0/24, above the range that `trireme up` uses. This limits the number of concurrent builds.
 const NUMBERS: std::ops::RangeInclusive<u8> = 251..=254;
 const PREFIX_LENGTH: u8 = 24;
 const FILE: &str = "uplink.json";
 const RESOLV_CONF: &str = "/etc/resolv.conf";
 
-/// What was made, written down before it is, so that it can be removed after a build that was killed.
+/// Record of the network resources. It is written before they are created, so that they can be removed after a build
+/// was killed.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct NetworkRecord {
     number: u8,
-    /// Forwarding before we turned it on.
+    /// State of IP forwarding before the build enabled it.
     forwarding_was_on: Option<bool>,
 }
 
@@ -35,7 +36,7 @@ impl NetworkRecord {
         format!("trireme_build{}", self.number)
     }
 
-    /// What its rules in the host's firewall are known by.
+    /// Returns the comment that identifies this build's rules in the host's firewall.
     fn comment(&self) -> String {
         format!("trireme: build {}", self.number)
     }
@@ -53,9 +54,9 @@ impl NetworkRecord {
 
 pub struct BuildNetwork {
     pub namespace: PathBuf,
-    /// For the programs' `/etc/resolv.conf`.
+    /// Contents of the build containers' `/etc/resolv.conf`.
     pub resolv_conf: String,
-    /// Where this machine's own resolver listens to itself only, it is asked for them.
+    /// DNS forwarder, used if the host's resolvers only listen on loopback addresses.
     _resolver: Option<Server>,
 }
 
@@ -67,7 +68,7 @@ fn cidr(address: Ipv4Addr) -> Result<Cidr> {
     Cidr::new(address, PREFIX_LENGTH).context("prefix length exceeds 32")
 }
 
-/// Makes it; what was begun is in `directory`, for [`remove`].
+/// Creates the network. Progress is recorded in `directory` for [`remove`].
 pub async fn create(directory: &Path) -> Result<BuildNetwork> {
     let namespace = namespace(directory);
     let mut network = allocate_subnet(directory)?;
@@ -92,7 +93,7 @@ pub async fn create(directory: &Path) -> Result<BuildNetwork> {
                 address: SocketAddr::from((gateway, 53)),
                 upstreams: upstreams(&own, gateway),
             };
-            // Names outside of clusters alone.
+            // No cluster records: every query is forwarded.
             let nothing = Arc::new(Snapshot::new("cluster.local", Vec::new()));
             let (_, names) = tokio::sync::watch::channel(nothing);
             let server = Server::start(config, names).await?;
@@ -106,7 +107,7 @@ pub async fn create(directory: &Path) -> Result<BuildNetwork> {
     })
 }
 
-/// Takes the first free number by making its bridge, one build after the other.
+/// Allocates the first free subnet by creating its bridge. A lock serializes concurrent builds.
 fn allocate_subnet(directory: &Path) -> Result<NetworkRecord> {
     let _lock: nix::fcntl::Flock<File> = network::lock()?;
     for number in NUMBERS {
@@ -126,13 +127,13 @@ fn allocate_subnet(directory: &Path) -> Result<NetworkRecord> {
     )
 }
 
-/// Removes what [`create`] made, or began to.
+/// Removes the resources that [`create`] created, even if it was interrupted.
 pub fn remove(directory: &Path) -> Result<()> {
     let path = directory.join(FILE);
     let Ok(text) = std::fs::read(&path) else {
         return Ok(());
     };
-    // Half written, nothing was made yet.
+    // A partially written record means that nothing was created yet.
     let Ok(network) = serde_json::from_slice::<NetworkRecord>(&text) else {
         return Ok(());
     };
@@ -154,7 +155,7 @@ pub fn remove(directory: &Path) -> Result<()> {
     std::fs::remove_file(&path).with_context(|| format!("failed to remove {}", path.display()))
 }
 
-/// The text without resolvers that only this machine itself can ask; `None` where no other is left.
+/// Returns `resolv_conf` without its loopback nameservers, or `None` if no nameserver remains.
 fn without_loopback_nameservers(resolv_conf: &str) -> Option<String> {
     let resolver = |line: &str| {
         let mut words = line.split_whitespace();

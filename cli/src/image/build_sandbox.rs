@@ -1,7 +1,7 @@
-//! Where the programs of a build run: containers like any pod's, with a network of their own.
+//! Build sandbox: runs the `RUN` steps of a build in ordinary containers with their own network.
 //!
-//! All of it is below one directory, which is locked as long as the build lives. What a killed build left there running,
-//! mounted or connected is taken away by the next one.
+//! All state is under one directory, which is locked for the duration of the build. The next build cleans up the
+//! processes, mounts and network of a build that was killed.
 
 use std::io::{Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
@@ -23,27 +23,27 @@ use super::build_network::{self, BuildNetwork};
 use crate::down::remove_empty_parents;
 use crate::shim;
 
-/// The one pod of a build, and its host's name.
+/// UID and hostname of the build's only pod.
 const POD: &str = "build";
-/// What a program prints is shown this often.
+/// Interval at which a step's output is copied to the terminal.
 const LOG_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Of one program's output on the disk; it is shown long before.
+/// Maximum size of a step's log file. The output is displayed long before it reaches this size.
 const LOG_MAX_BYTES: u64 = 1 << 30;
 const HOSTS: &str = "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\n";
-/// What the container runtime mounts by itself.
+/// Directories that the container runtime mounts itself.
 const MOUNTED: [&str; 3] = ["proc", "dev", "sys"];
 
 pub struct BuildSandbox {
-    /// Where builds of this store run.
+    /// Parent directory of the builds of this image store.
     directory: PathBuf,
     shutdown: CancellationToken,
     resources: OnceCell<SandboxResources>,
-    /// A program runs, or is being prepared: what is interrupted now ends by itself.
+    /// True while a step is starting or running. An interrupted step stops by itself.
     busy: AtomicBool,
     screen: Mutex<Console>,
 }
 
-/// What the first program of a build needs.
+/// Sandbox resources, created for the first `RUN` step of a build.
 struct SandboxResources {
     own: StagingDir,
     runtime: Runtime,
@@ -52,23 +52,23 @@ struct SandboxResources {
     count: AtomicU64,
 }
 
-/// What was printed last.
+/// State of the terminal output.
 #[derive(Default)]
 struct Console {
-    /// The line of a step is not ended yet.
+    /// True if the current step's heading has no trailing newline yet.
     in_heading: bool,
-    /// Ended in the middle of a program's line.
+    /// True if the step's output ended in the middle of a line.
     mid_line: bool,
 }
 
 impl Console {
     fn print(&mut self, text: &str) {
         print!("{text}");
-        // Closed, as by `| head`: the build goes on.
+        // The build continues if stdout is closed, for example by `| head`.
         let _ = std::io::stdout().flush();
     }
 
-    /// What a program says begins on a line of its own.
+    /// Prints a step's output, starting on a new line after its heading.
     fn print_output(&mut self, text: &str) {
         if std::mem::take(&mut self.in_heading) {
             self.print("\n");
@@ -103,7 +103,7 @@ impl BuildSandbox {
         self.screen.lock().unwrap_or_else(|e| e.into_inner())
     }
 
-    /// Leaves nothing running or mounted.
+    /// Stops all containers and removes all mounts.
     pub async fn close(self) -> Result<()> {
         self.screen().end_line();
         match self.resources.into_inner() {
@@ -302,11 +302,11 @@ impl BuildExecutor for BuildSandbox {
     }
 }
 
-/// Reads a growing log in CRI's format; answers what is new of its text.
+/// Follows a growing log file in CRI format and returns the new text.
 #[derive(Default)]
 struct Tail {
     offset: u64,
-    /// The beginning of a line that is not whole yet.
+    /// Start of an incomplete line.
     partial_line: Vec<u8>,
 }
 
@@ -318,7 +318,7 @@ impl Tail {
             Err(error) => return Err(error),
         };
         if file.metadata()?.len() < self.offset {
-            // Begun anew at its limit.
+            // The log was restarted at its size limit.
             self.offset = 0;
         }
         file.seek(SeekFrom::Start(self.offset))?;
@@ -328,7 +328,7 @@ impl Tail {
         let whole = std::mem::replace(&mut self.partial_line, rest);
         let mut text = String::new();
         for line in String::from_utf8_lossy(&whole).lines() {
-            // Time, stream, whether the line is whole, and what was printed.
+            // Fields: timestamp, stream, full or partial line tag, and content.
             let mut parts = line.splitn(4, ' ').skip(2);
             let is_whole = parts.next() == Some("F");
             text.push_str(parts.next().unwrap_or_default());
@@ -340,7 +340,7 @@ impl Tail {
     }
 }
 
-/// One for each directory: what it makes in control groups has the same name.
+/// Opens the container runtime for a build directory. Its root cgroup is named after the directory.
 async fn runtime(directory: &Path) -> Result<Runtime> {
     let name = directory.file_name().unwrap_or_default().to_string_lossy();
     let executable =
@@ -381,7 +381,7 @@ async fn prepare(runtime: &Runtime, directory: &Path) -> Result<(PodSandbox, Bui
     Ok((sandbox, uplink))
 }
 
-/// Ends and removes all that a build made there.
+/// Stops and removes everything that a build created.
 async fn tear_down(runtime: &Runtime, own: StagingDir) -> Result<()> {
     let all = async {
         for container in runtime.list()? {
@@ -394,13 +394,13 @@ async fn tear_down(runtime: &Runtime, own: StagingDir) -> Result<()> {
     };
     let result = all.await;
     if result.is_err() {
-        // The next build needs what is written there to try again.
+        // Keep the directory: the next build needs its records to retry the cleanup.
         std::mem::forget(own);
     }
     result
 }
 
-/// Takes away what killed builds left.
+/// Cleans up after builds that were killed.
 async fn clean_up_abandoned(directory: &Path) -> Result<()> {
     let mut result = Ok(());
     for left in StagingDir::abandoned(directory)? {

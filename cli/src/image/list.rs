@@ -1,4 +1,4 @@
-//! `trireme image list`.
+//! `trireme image list`: lists the images on this machine and its nodes.
 
 use std::collections::BTreeMap;
 
@@ -12,15 +12,15 @@ use crate::output::{Format, format_megabytes, table};
 
 #[derive(Args, Debug)]
 pub struct Options {
-    /// What to print
+    /// Output format
     #[arg(long, short, value_enum, default_value_t)]
     output: Format,
 }
 
-/// An image, and who has it.
+/// An image and the nodes that have it.
 struct Row {
     image: Image,
-    /// It can be pushed, exported and built on.
+    /// True if the complete image is stored, so that it can be pushed, exported and used as a base image.
     complete: bool,
     nodes: Vec<String>,
 }

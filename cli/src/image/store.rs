@@ -1,7 +1,8 @@
-//! Where images are kept, and which nodes have them, too.
+//! Locates the image stores of this machine and its nodes.
 //!
-//! Images that are made or fetched by hand lie whole in a store of their own, so that they can be built on, pushed and
-//! exported. Each node of this machine has what containers need of them: links to the same files.
+//! Images that are built, pulled or imported with `trireme image` are kept complete in a separate store, so that they
+//! can be used as base images, pushed and exported. Each local node's store has hard links to the files that containers
+//! need.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -16,21 +17,23 @@ use crate::down::{remove_file, remove_tree, unmount};
 use crate::node;
 use crate::up::state::State;
 
-/// Where `trireme up` and a machine's node keep what they are not told to keep elsewhere.
+/// Default data directories of `trireme up` and of a node.
 const DEFAULT_UP_DIRECTORY: &str = "/var/lib/trireme/up";
 const DEFAULT_NODE_DIRECTORY: &str = "/var/lib/trireme/node";
-/// Of the images that come with the program.
+/// Name prefix of the built-in images.
 const BUILTIN_PREFIX: &str = "trireme.local/";
 const DEFAULT_PREFIXES: [&str; 2] = ["docker.io/library/", "docker.io/"];
-/// Letters of an id that are enough to tell images apart.
+/// Number of hexadecimal digits in a short image ID.
 const SHORT_ID_LENGTH: usize = 12;
 
 #[derive(Args, Debug)]
 pub struct StoreFlags {
-    /// The directory of `trireme up` or of a node; it gets the images [default: that of what runs on this machine]
+    /// Data directory of `trireme up` or of the node that receives the images [default: that of the cluster or node on
+    /// this machine]
     #[arg(long, global = true)]
     data: Option<PathBuf>,
-    /// Registry mirrors and credentials, k3s's registries.yaml [default: what the cluster was started with]
+    /// Registry mirrors and credentials, in the format of k3s's registries.yaml [default: the file that the cluster was
+    /// started with]
     #[arg(long, global = true, value_name = "FILE")]
     registries: Option<PathBuf>,
 }
@@ -47,10 +50,10 @@ pub struct LocalStores {
     pub nodes: Vec<Node>,
 }
 
-/// What containers of this machine's nodes were made from.
+/// The images and layers that containers on this machine's nodes use.
 #[derive(Default)]
 pub struct ImageUsage {
-    /// Ids, each with one of its users.
+    /// Maps each image ID to one pod that uses it.
     pub images: BTreeMap<String, String>,
     pub layers: BTreeSet<PathBuf>,
 }
@@ -66,7 +69,7 @@ impl LocalStores {
             let name = node::name_in(node)?.unwrap_or_default();
             (node.join("built"), vec![(name, node.to_path_buf())], None)
         } else {
-            // Nothing runs yet: `trireme up` gives its nodes what it finds there.
+            // No cluster exists yet. `trireme up` later shares the images in this directory with its nodes.
             (
                 given
                     .unwrap_or(Path::new(DEFAULT_UP_DIRECTORY))
@@ -94,7 +97,7 @@ impl LocalStores {
         })
     }
 
-    /// The store of this machine, and those of its nodes.
+    /// Returns this machine's store, followed by those of its nodes.
     pub fn stores(&self) -> impl Iterator<Item = &ImageStore> {
         let nodes = self.nodes.iter().map(|node| &node.store);
         std::iter::once(&self.store).chain(nodes)
@@ -108,7 +111,7 @@ impl LocalStores {
         Ok(())
     }
 
-    /// `, for pods on node-1, node-2`.
+    /// Returns an output suffix that describes where images are available, such as `, for pods on node-1, node-2`.
     pub fn availability(&self) -> String {
         let names: Vec<&str> = self.nodes.iter().map(|node| node.name.as_str()).collect();
         match names.as_slice() {
@@ -136,7 +139,7 @@ impl LocalStores {
         Ok(used)
     }
 
-    /// A pod that runs the image of this name.
+    /// Returns a pod that uses the named image, if any.
     pub fn user_of(&self, name: &str) -> Result<Option<String>> {
         let mut used = self.used()?;
         for store in self.stores() {
@@ -152,7 +155,7 @@ impl LocalStores {
 }
 
 async fn open(node: &Path) -> Result<ImageStore> {
-    // Nothing is fetched by it from here.
+    // This command never pulls through a node's store, so it needs no registry configuration.
     Ok(ImageStore::open(&node.join("images"), Registries::default()).await?)
 }
 
@@ -163,7 +166,7 @@ fn data_of_nodes(state: &State) -> Vec<(String, PathBuf)> {
         .collect()
 }
 
-/// Beside the machines of a cluster, and gone with them.
+/// Returns the cluster's image directory, which is next to the machines' directories and is removed with them.
 fn images_of(state: &State) -> Result<PathBuf> {
     let machine = state
         .machines
@@ -176,12 +179,12 @@ fn images_of(state: &State) -> Result<PathBuf> {
     Ok(data.join("images"))
 }
 
-/// Gives the nodes of a cluster what was built before they were there, or before they lost it.
+/// Shares locally built images with the cluster's nodes that lack them, such as new or wiped nodes.
 pub async fn share_with_cluster(state: &State) -> Result<()> {
     share_from(&images_of(state)?, data_of_nodes(state)).await
 }
 
-/// Gives a node that has joined the locally built images that `trireme leave` kept in its data directory.
+/// Shares the locally built images that `trireme leave` kept in `data` with a node that has joined.
 pub async fn share_with_node(name: &str, data: &Path) -> Result<()> {
     share_from(
         &data.join("built"),
@@ -214,7 +217,7 @@ async fn share_from(directory: &Path, nodes: Vec<(String, PathBuf)>) -> Result<(
     for (name, data) in nodes {
         let store = open(&data).await?;
         for image in &images {
-            // A node may have fetched a newer one of the same name.
+            // Do not overwrite a name: the node may have pulled a newer image.
             let lacks = |name: &String| {
                 !name.contains('@') && store.get(name).is_ok_and(|found| found.is_none())
             };
@@ -228,7 +231,7 @@ async fn share_from(directory: &Path, nodes: Vec<(String, PathBuf)>) -> Result<(
     Ok(())
 }
 
-/// The orders of a node's containers, also of those that have ended and not been removed.
+/// Returns the specs of a node's containers, including those that have exited but were not removed.
 fn containers(node: &Path) -> Result<Vec<ContainerSpec>> {
     let directory = node.join("runtime/containers");
     let mut found = Vec::new();
@@ -241,7 +244,7 @@ fn containers(node: &Path) -> Result<Vec<ContainerSpec>> {
         match std::fs::read(&path) {
             Ok(text) => found
                 .push(serde_json::from_slice(&text).with_context(|| path.display().to_string())?),
-            // It goes, or comes, at this moment.
+            // The container is being created or removed.
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
             Err(error) => return Err(error).with_context(|| path.display().to_string()),
         }
@@ -253,7 +256,7 @@ pub fn is_builtin(name: &str) -> bool {
     name.starts_with(BUILTIN_PREFIX)
 }
 
-/// A name as people write it.
+/// Returns an image name without the default registry prefix.
 pub fn short_name(name: &str) -> &str {
     let found = DEFAULT_PREFIXES
         .iter()

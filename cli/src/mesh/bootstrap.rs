@@ -1,4 +1,5 @@
-//! `trireme mesh bootstrap`: what a program that is not ours needs to become a member.
+//! `trireme mesh bootstrap`: generates the xDS bootstrap configuration for a stock Envoy or a proxyless gRPC
+//! application.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -13,14 +14,14 @@ use trireme_model::meta;
 
 use crate::connect::ClusterFlags;
 
-/// Where a pod finds its token.
+/// Path of the service account token in a pod.
 const TOKEN_FILE: &str = "/var/run/secrets/kubernetes.io/serviceaccount/token";
 const ADMIN_PORT: u16 = 15000;
-/// A name in every server's certificate.
+/// A DNS name that is in every server's certificate.
 const SERVER_NAME: &str = "kubernetes.default.svc";
-/// A server that is gone without a word is noticed within this and its half.
+/// Keepalive interval. An unresponsive server is detected within 1.5 times this interval.
 const KEEPALIVE_MS: u32 = 10_000;
-/// The longest pause between attempts to reach a server.
+/// Maximum backoff between connection attempts.
 const RECONNECT_MS: u32 = 2_000;
 
 #[derive(Args, Debug)]
@@ -28,49 +29,49 @@ const RECONNECT_MS: u32 = 2_000;
 pub struct Options {
     #[command(flatten)]
     place: ClusterFlags,
-    /// For Envoy, as YAML
+    /// Print a bootstrap configuration for Envoy, as YAML
     #[arg(long)]
     envoy: bool,
-    /// For a gRPC program without a proxy, as JSON (GRPC_XDS_BOOTSTRAP)
+    /// Print a bootstrap configuration for proxyless gRPC, as JSON (for GRPC_XDS_BOOTSTRAP)
     #[arg(long)]
     grpc: bool,
-    /// The member's namespace [default: the context's]
+    /// Namespace of the workload [default: the context's namespace]
     #[arg(long, short)]
     namespace: Option<String>,
-    /// The member is this pod: its labels, address and service account count
+    /// Pod to take the labels, IP address and service account from
     #[arg(long, conflicts_with_all = ["workload", "label", "address", "service_account"])]
     pod: Option<String>,
-    /// The member's name where it is no pod; labels of a Deployment of that name count
+    /// Name of a workload that is not a pod; inherits the pod labels of a Deployment with that name
     #[arg(long, required_unless_present = "pod")]
     workload: Option<String>,
-    /// A label of a member that is no pod, as NAME=VALUE (repeat for more)
+    /// Label of a workload that is not a pod, as NAME=VALUE; can be repeated
     #[arg(long)]
     label: Vec<String>,
-    /// The address of a member that is no pod
+    /// IP address of a workload that is not a pod
     #[arg(long, default_value = "127.0.0.1")]
     address: IpAddr,
-    /// The service account of a member that is no pod
+    /// Service account of a workload that is not a pod
     #[arg(long, default_value = "default")]
     service_account: String,
-    /// The member is a gateway
+    /// Configure the proxy as a gateway instead of a sidecar
     #[arg(long)]
     router: bool,
-    /// File with the service account token that proves who the member is
+    /// File with the service account token that authenticates the workload
     #[arg(long, default_value = TOKEN_FILE)]
     token_file: PathBuf,
-    /// File with the cluster's CA; only for gRPC, Envoy's configuration contains it
+    /// File with the cluster CA. Only used by gRPC; Envoy's configuration embeds the CA
     #[arg(
         long,
         default_value = "/var/run/secrets/kubernetes.io/serviceaccount/ca.crt"
     )]
     ca_file: PathBuf,
-    /// Servers (host:port) instead of those of the cluster
+    /// xDS server, as HOST:PORT; can be repeated [default: the cluster's servers]
     #[arg(long)]
     server: Vec<String>,
-    /// Port of Envoy's administration on 127.0.0.1
+    /// Port of Envoy's admin interface on 127.0.0.1
     #[arg(long, default_value_t = ADMIN_PORT)]
     admin_port: u16,
-    /// Which of xDS's protocols Envoy speaks
+    /// xDS protocol variant that Envoy uses
     #[arg(long, value_enum, default_value_t = Protocol::Delta)]
     protocol: Protocol,
 }
@@ -83,7 +84,7 @@ enum Protocol {
     StateOfTheWorld,
 }
 
-/// Who the member is.
+/// The xDS node identity of the workload.
 #[derive(Debug)]
 struct NodeIdentity {
     id: String,
@@ -181,7 +182,7 @@ async fn member(client: &Client, options: &Options, namespace: &str) -> Result<N
     })
 }
 
-/// The name of the Deployment or whatever made the pod.
+/// Returns the name of the Deployment or other controller that owns the pod.
 fn workload_of(pod: &Value) -> String {
     let Some(owner) = meta::controller_of(pod) else {
         return meta::name(pod).to_owned();
@@ -196,7 +197,7 @@ fn workload_of(pod: &Value) -> String {
     }
 }
 
-/// Those given, beside those of the pods of a Deployment of that name.
+/// Returns the pod template labels of the Deployment `name`, if it exists, merged with the `--label` flags.
 async fn labels(
     client: &Client,
     options: &Options,
@@ -254,8 +255,8 @@ fn envoy(options: &Options, servers: &[String], member: &NodeIdentity, ca: &str)
     }))
 }
 
-/// Envoy's second gRPC client, which reads the token's file for each new stream: it is replaced
-/// long before it expires.
+/// Configures Envoy's Google gRPC client, which rereads the token file for each new stream. The token is rotated long
+/// before it expires.
 fn google_grpc(target: &str, token_file: &str, ca: &str) -> Value {
     json!({
         "target_uri": target,
@@ -280,7 +281,8 @@ fn google_grpc(target: &str, token_file: &str, ca: &str) -> Value {
     })
 }
 
-/// All servers as one target: the first that answers is used, and left when it no longer does.
+/// Returns one gRPC target for all servers. The client uses the first reachable one and fails over when it stops
+/// responding.
 fn target(servers: &[String]) -> Result<String> {
     let mut addresses = Vec::new();
     for server in servers {

@@ -1,5 +1,5 @@
-//! `trireme mesh identity`: the certificates that a pod's proxy has, asked of the proxy itself as `kubectl exec` would, or as
-//! `kubectl port-forward` would where it is the node's.
+//! `trireme mesh identity`: shows the mTLS certificates of a pod's proxy. It queries a sidecar as `kubectl exec` would,
+//! and a node proxy as `kubectl port-forward` would.
 
 use std::time::Duration;
 
@@ -16,21 +16,21 @@ use crate::connect::{ClusterFlags, Connection};
 use crate::output::Format;
 
 const CONTAINER: &str = "istio-proxy";
-/// Where a proxy answers in its pod's network.
+/// Admin port of the proxy in the pod's network namespace.
 const ADMIN_PORT: u16 = 15000;
-/// The first byte of a WebSocket's message that is binary and whole, and of the last one.
+/// First byte of a final binary WebSocket frame, and of a close frame.
 const BINARY: u8 = 0x82;
 const CLOSE: u8 = 0x88;
-/// For the whole question; a program starts in a container within a second.
+/// Timeout for the entire query. Starting a process in a container takes less than a second.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
-/// A gateway with a thousand certificates says a tenth of it.
+/// Maximum response size. A gateway with a thousand certificates returns a tenth of this.
 const MAX_RESPONSE_BYTES: usize = 8 << 20;
 
 #[derive(Args, Debug)]
 pub struct Options {
-    /// Whose: pod/NAME
+    /// Pod to inspect: NAME or pod/NAME
     pod: String,
-    /// Its namespace [default: the context's]
+    /// Namespace of the pod [default: the context's namespace]
     #[arg(long, short)]
     namespace: Option<String>,
     #[command(flatten)]
@@ -136,20 +136,20 @@ async fn query_node_proxy(connection: &Connection, server: &str, pod: &str) -> R
         &format!("{pod}/portforward?ports={ADMIN_PORT}"),
     )
     .await?;
-    // A mask of zeros leaves the bytes as they are.
+    // An all-zero masking key leaves the payload unchanged.
     let head = [BINARY, MASKED | (REQUEST.len() as u8 + 1), 0, 0, 0, 0, DATA];
     socket.write_all(&[&head, REQUEST].concat()).await?;
     socket.flush().await?;
     let (response, errors) = read_channels(socket, DATA).await?;
     let body = response.windows(4).position(|it| it == b"\r\n\r\n");
-    // Each channel begins with the port's two bytes.
+    // Each channel starts with the port number as two bytes.
     parse_certificates(
         &response[body.unwrap_or(response.len())..],
         errors.get(2..).unwrap_or_default(),
     )
 }
 
-/// A WebSocket of Kubernetes' channels.
+/// Opens a WebSocket with the Kubernetes channel subprotocol.
 async fn open(
     connection: &Connection,
     server: &str,
@@ -188,8 +188,8 @@ async fn open(
     Ok(TokioIo::new(hyper::upgrade::on(response).await?))
 }
 
-/// Reads a server's WebSocket messages until it closes; the first byte of each is its channel.
-/// Answers what came on the wanted one, and on the others.
+/// Reads WebSocket messages until the server closes the connection. The first byte of each message is its channel.
+/// Returns the data of the `wanted` channel and that of all other channels.
 async fn read_channels(socket: impl AsyncRead + Unpin, wanted: u8) -> Result<(Vec<u8>, Vec<u8>)> {
     let mut socket = socket.take(MAX_RESPONSE_BYTES as u64);
     let (mut output, mut errors) = (Vec::new(), Vec::new());

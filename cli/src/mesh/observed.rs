@@ -1,4 +1,4 @@
-//! What `top` and `tap` share: whose traffic is meant, asking for it, and its words.
+//! Shared code of `mesh top` and `mesh tap`: target selection, traffic queries and formatting.
 
 use std::collections::BTreeSet;
 
@@ -16,10 +16,10 @@ use crate::connect::ClusterFlags;
 pub struct Scope {
     #[command(flatten)]
     place: ClusterFlags,
-    /// The namespace to observe [default: the context's]
+    /// Namespace to observe [default: the context's namespace]
     #[arg(long, short)]
     namespace: Option<String>,
-    /// In every namespace
+    /// Observe all namespaces
     #[arg(long, short = 'A', conflicts_with_all = ["namespace", "target"])]
     all_namespaces: bool,
 }
@@ -49,14 +49,15 @@ pub fn target(text: &str) -> Result<Target> {
 
 pub struct Observer {
     client: Client,
-    /// Empty for all.
+    /// Namespace to observe; empty for all namespaces.
     pub namespace: String,
-    /// The servers that the last answer lacked.
+    /// Servers that were missing from the last response.
     missing: BTreeSet<String>,
 }
 
 impl Scope {
-    /// Fails for what does not exist, which would look like silence.
+    /// Returns an observer for the target. Fails if the target does not exist, which would otherwise look like an
+    /// absence of traffic.
     pub async fn observer(self, target: Option<&Target>) -> Result<Observer> {
         let connection = self.place.connect()?;
         let client = connection.client()?;
@@ -110,7 +111,7 @@ impl Observer {
         Ok(response.found)
     }
 
-    /// With its namespace where that is another one.
+    /// Returns a peer's display name, qualified with its namespace if that is not the observed one.
     pub fn name(&self, party: &Party) -> String {
         match party.name.as_str() {
             "" => "-".to_owned(),

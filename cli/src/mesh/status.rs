@@ -1,4 +1,4 @@
-//! `trireme mesh status`, in the manner of `istioctl proxy-status`.
+//! `trireme mesh status`: shows the xDS sync state of each proxy, like `istioctl proxy-status`.
 
 use anyhow::Result;
 use clap::Args;
@@ -8,7 +8,7 @@ use trireme_proto::v1::{MeshKind, MeshStatusReply, MeshWorkload};
 use crate::connect::ClusterFlags;
 use crate::output::{Format, table};
 
-/// The kinds that have a column, in the order of `istioctl proxy-status`.
+/// The xDS resource types that have a column, in the order of `istioctl proxy-status`.
 const COLUMNS: [&str; 4] = ["CDS", "LDS", "EDS", "RDS"];
 
 #[derive(Args, Debug)]
@@ -20,7 +20,7 @@ pub struct Options {
     output: Format,
 }
 
-/// Other programs rely on these names.
+/// The JSON output. Scripts rely on its field names.
 #[derive(Debug, Serialize)]
 struct Status {
     servers: Vec<Server>,
@@ -36,9 +36,9 @@ struct Server {
 
 #[derive(Debug, Serialize)]
 struct Workload {
-    /// `pod.namespace`
+    /// Name in the form `pod.namespace`.
     name: String,
-    /// `sidecar` or `router`
+    /// Node type: `sidecar` or `router`.
     #[serde(rename = "type")]
     node_type: String,
     address: String,
@@ -52,7 +52,7 @@ struct Workload {
 #[derive(Debug, Serialize)]
 struct Kind {
     service: String,
-    /// SYNCED, STALE, NACK, or NOT SENT
+    /// Sync state: `SYNCED`, `STALE`, `NACK` or `NOT SENT`.
     state: String,
     version: String,
     sent_version: String,
@@ -87,7 +87,7 @@ fn workload(workload: MeshWorkload) -> Workload {
     let mut part = || parts.next().unwrap_or_default();
     let (node_type, address, name) = (part(), part(), part());
     Workload {
-        // A node that calls itself otherwise is shown as it does.
+        // A node ID that is not in Istio's format is shown unchanged.
         name: if name.is_empty() {
             workload.node_id.clone()
         } else {

@@ -1,4 +1,4 @@
-//! `trireme mesh tap`: requests as they pass, a line each.
+//! `trireme mesh tap`: streams requests, one line each.
 
 use std::io::Write as _;
 use std::num::NonZeroU64;
@@ -14,21 +14,21 @@ use crate::output::Format;
 
 #[derive(Args, Debug)]
 pub struct Options {
-    /// Whose requests, such as deploy/web or pod/web-0 [default: all of the namespace]
+    /// Workload or pod to tap, such as deploy/web or pod/web-0 [default: the entire namespace]
     #[arg(value_parser = observed::target)]
     target: Option<Target>,
     #[command(flatten)]
     scope: Scope,
-    /// Only paths that begin so
+    /// Only show requests whose path starts with this prefix
     #[arg(long)]
     path: Option<String>,
-    /// Only this method
+    /// Only show requests with this HTTP method
     #[arg(long)]
     method: Option<String>,
-    /// Only what was answered with a server's error, or not at all
+    /// Only show requests that got a 5xx response or no response
     #[arg(long)]
     failed: bool,
-    /// End after so many
+    /// Exit after this many requests
     #[arg(long)]
     count: Option<NonZeroU64>,
     /// Output format

@@ -1,4 +1,4 @@
-//! `trireme mesh top`: rates, successes and latencies by route.
+//! `trireme mesh top`: shows request rates, success rates and latencies by route.
 
 use std::io::IsTerminal as _;
 
@@ -16,18 +16,18 @@ const HEADINGS: [&str; 9] = [
     "FROM", "SERVICE", "ROUTE", "TO", "RATE", "SUCCESS", "P50", "P95", "P99",
 ];
 const QUANTILES: [f64; 3] = [0.5, 0.95, 0.99];
-/// How long is measured for a table that is printed once.
+/// Measurement window, in seconds, for a table that is printed once.
 const MEASUREMENT_SECONDS: u64 = 3;
 const CLEAR_SCREEN: &str = "\x1b[H\x1b[2J";
 
 #[derive(Args, Debug)]
 pub struct Options {
-    /// Only what comes from or goes to this workload, such as deploy/web
+    /// Only show traffic from or to this workload, such as deploy/web
     #[arg(value_parser = observed::target)]
     target: Option<Target>,
     #[command(flatten)]
     scope: Scope,
-    /// Print one table and end, as where the output is no terminal
+    /// Print one table and exit; this is the default if the output is not a terminal
     #[arg(long)]
     once: bool,
     /// Output format
@@ -92,7 +92,7 @@ fn cells(observer: &Observer, row: &Row) -> Vec<String> {
         route,
         observer.name(&way.destination),
         format!("{:.1}/s", row.rate),
-        // Rounded down: 100 % is without a failure.
+        // Round down, so that 100 % means no failures.
         format!("{:.1}%", (success(row) * 1e3).floor() / 10.0),
     ];
     cells.extend(QUANTILES.map(|share| {
@@ -130,7 +130,7 @@ fn text(observer: &Observer, traffic: &Traffic) -> String {
     text
 }
 
-/// Other programs rely on these names.
+/// Returns the JSON output. Scripts rely on its field names.
 fn document(traffic: &Traffic) -> Value {
     let routes = traffic.rows.iter().map(|row| {
         let mut route = json!(row.way);

@@ -1,4 +1,4 @@
-//! A node's certificate, exchanged for the next one by any server while the agent runs.
+//! Node certificate rotation: renews the node's certificate through any server while the agent runs.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -10,9 +10,9 @@ use trireme_client::{KnownServers, client_config, tcp_dialer};
 use trireme_identity::{Credential, ReloadableCertificate, RenewalProof, TrustStore, Validity};
 use trireme_server::Directory;
 
-/// Longest wait for the next look: the machine may have slept, or its clock been set.
+/// Maximum interval between checks, in case the machine was suspended or its clock was changed.
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
-/// After a server could not be asked, or would not; a third of the certificate's life is left for that.
+/// Maximum delay before retrying a failed renewal. A third of the certificate's lifetime is left for retries.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 pub struct Renewal {
@@ -62,7 +62,8 @@ impl Renewal {
         self.identity.clone()
     }
 
-    /// After so long an absence that the certificate has ended: without another, no server would know this node.
+    /// Renews the certificate if it expired while the node was offline. No server would authenticate the node
+    /// otherwise.
     pub async fn renew_if_expired(&self, shutdown: &CancellationToken) -> Result<()> {
         while self.identity.validity().is_expired(SystemTime::now()) {
             tracing::warn!("the node certificate has expired; requesting a new one");
@@ -82,7 +83,7 @@ impl Renewal {
         Ok(())
     }
 
-    /// For as long as the agent runs.
+    /// Renews the certificate whenever it is due or the CA changes, until shutdown.
     pub async fn run(self, shutdown: CancellationToken) {
         loop {
             let next = self.fetch_changed_ca().await.unwrap_or_else(|error| {
@@ -111,7 +112,7 @@ impl Renewal {
         }
     }
 
-    /// The cluster's authority, if this node's certificate is still another's.
+    /// Returns the cluster's CA bundle if it differs from the stored one.
     async fn fetch_changed_ca(&self) -> Result<Option<String>> {
         let stored_ca = read_ca(&self.directory)?;
         let tls = client_config(&stored_ca, None)?;
@@ -126,7 +127,7 @@ impl Renewal {
 
     async fn renew(&self, next: Option<&str>) -> Result<()> {
         let (proof, key_pem) = RenewalProof::make(&read(&self.directory)?)?;
-        // The certificate may have ended: the proof says who asks.
+        // Connect without a client certificate, which may have expired. The renewal proof authenticates the node.
         let stored_ca = read_ca(&self.directory)?;
         let tls = client_config(next.unwrap_or(&stored_ca), None)?;
         let servers = self.servers();
@@ -137,7 +138,7 @@ impl Renewal {
         };
         self.directory.write_credential("node", &credential)?;
         self.identity.replace(&credential)?;
-        // Last: until this node has the next authority's certificate, each look finds the change again.
+        // Store the CA last, so that every check detects the change until the node has a certificate from the new CA.
         if let Some(ca_pem) = next {
             self.directory.write("tls/ca.pem", ca_pem)?;
         }
@@ -146,10 +147,10 @@ impl Renewal {
     }
 }
 
-/// Until the next look.
+/// Returns the delay until the next check.
 fn next_check_delay(validity: &Validity, now: SystemTime, failed: bool) -> Duration {
     if failed {
-        // Several times before it ends, however short its life.
+        // Retry several times before expiry, however short the certificate's lifetime is.
         let remaining = validity.ends.duration_since(now).unwrap_or_default();
         return (remaining / 8).clamp(Duration::from_secs(1), MAX_RETRY_DELAY);
     }
@@ -160,7 +161,7 @@ fn next_check_delay(validity: &Validity, now: SystemTime, failed: bool) -> Durat
     due.min(MAX_CHECK_INTERVAL)
 }
 
-/// The cluster will not have it.
+/// Returns true if the cluster rejected the request, so that retrying is pointless.
 fn is_permanent(error: &anyhow::Error) -> bool {
     let protocol = error.downcast_ref::<trireme_client::Error>();
     matches!(protocol, Some(trireme_client::Error::Protocol { .. }))
@@ -178,7 +179,7 @@ mod tests {
             begins,
             ends: begins + day * 365,
         };
-        // As right after the cluster has another authority: the certificate is not due for months.
+        // Right after a CA rotation, a renewal can fail although the certificate is not due for months.
         assert_eq!(next_check_delay(&year, begins, true), MAX_RETRY_DELAY);
         assert_eq!(next_check_delay(&year, begins, false), MAX_CHECK_INTERVAL);
         assert_eq!(

@@ -5,9 +5,9 @@ use trireme_client::KnownServers;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SavedServers {
-    /// Every address, in order of preference. Releases before 0.2.0 know only this field.
+    /// All addresses, in order of preference. Releases before 0.2.0 only read this field.
     pub servers: Vec<String>,
-    /// The addresses in `servers` that are members', and are dropped when the member is removed.
+    /// The addresses in `servers` that belong to members. They are dropped when the member is removed.
     #[serde(default)]
     pub members: Vec<String>,
 }

@@ -3,14 +3,14 @@
 use serde::Serialize;
 use trireme_proto::v1::{ServerStatus, StatusReply};
 
-/// Other programs rely on these names.
+/// The cluster version in the JSON output. Scripts rely on its field names.
 #[derive(Debug, Default, PartialEq, Eq, Serialize)]
 pub struct ClusterVersion {
     pub agreed: u32,
-    /// What they agree on next, unless a server goes back to an older release meanwhile.
+    /// The pending cluster version, which takes effect unless a server is rolled back first.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub next: Option<PendingVersion>,
-    /// Servers that run an older release than others, or do not answer.
+    /// Servers that are unreachable or run an older release than the others.
     pub held_back_by: Vec<String>,
 }
 
@@ -23,7 +23,7 @@ pub struct PendingVersion {
 impl ClusterVersion {
     pub fn of(cluster: &StatusReply) -> ClusterVersion {
         let servers = || cluster.servers.iter();
-        // The first release says nothing of levels: it knows one.
+        // The first release does not report a cluster version; it only supports version 1.
         let greatest = |server: &ServerStatus| server.greatest_level.max(1);
         let agreed = servers().map(|server| server.level).max();
         let agreed = agreed.unwrap_or(0).max(1);
@@ -43,7 +43,7 @@ impl ClusterVersion {
         }
     }
 
-    /// A line for people.
+    /// Returns a one-line summary.
     pub fn text(&self) -> String {
         let agreed = self.agreed;
         if !self.held_back_by.is_empty() {

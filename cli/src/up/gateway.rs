@@ -1,4 +1,4 @@
-//! The ingress gateway, which every cluster has: waiting for it, and where it is reached.
+//! Waits for the built-in ingress gateway and finds its URL.
 
 use anyhow::Result;
 use serde_json::Value;
@@ -12,8 +12,8 @@ const NAMESPACE: &str = "istio-system";
 const NAME: &str = "istio-ingressgateway";
 const HTTP_PORT: u64 = 80;
 
-/// Until every replica is available and the service has an address; answers where HTTP is served, or
-/// nothing on a cluster whose operators removed it.
+/// Waits until all replicas are available and the Service has an address. Returns the HTTP URL, or `None` if an
+/// operator has removed the gateway.
 pub async fn wait(
     client: &Client,
     state: &State,
@@ -45,7 +45,7 @@ pub async fn wait(
     Ok(address)
 }
 
-/// The URL of the service's first address.
+/// Returns the URL of the Service's first load balancer address.
 fn http_url(service: &Value) -> Option<String> {
     let ip = service["status"]["loadBalancer"]["ingress"][0]["ip"].as_str()?;
     let host = match ip.contains(':') {

@@ -35,7 +35,7 @@ pub fn refresh(file: &Path, source: &Path, api_port: u16) -> Result<()> {
     if !file.exists() {
         return ensure(file, source, api_port);
     }
-    // Loading the file for the command reports what is wrong with it.
+    // If the file is invalid, the command reports that when it loads the file.
     let Ok(before) = read(file) else {
         return Ok(());
     };

@@ -1,7 +1,7 @@
-//! `trireme up`: a cluster of several machines on this one.
+//! `trireme up`: runs a multi-node cluster on one host.
 //!
-//! A machine is a network namespace with one process in it, started and joined by the same
-//! `trireme server` and `trireme node` as anywhere else; there is no shortcut between them.
+//! Each simulated machine is a network namespace with one process in it. It runs the same `trireme server` or `trireme
+//! node` and joins in the same way as on a real machine.
 
 mod gateway;
 pub mod kubeconfig;
@@ -27,30 +27,30 @@ use crate::audit::Audit;
 use crate::{connect, down, status};
 use state::{Machine, Role, State};
 
-/// Of every server, inside its own namespace.
+/// API port of every server, inside its own network namespace.
 pub const API_PORT: u16 = 6443;
 
 #[derive(Args, Debug)]
 pub struct Options {
-    /// How many servers a new cluster gets [default: 3]
+    /// Number of servers in a new cluster [default: 3]
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=i64::from(network::MAX_SERVERS)))]
     servers: Option<u8>,
-    /// How many nodes a new cluster gets [default: 2]
+    /// Number of nodes in a new cluster [default: 2]
     #[arg(long, value_parser = clap::value_parser!(u8).range(0..=i64::from(network::MAX_NODES)))]
     nodes: Option<u8>,
-    /// Where everything is kept
+    /// Data directory for the cluster's state, logs and kubeconfig
     #[arg(long, default_value = "/var/lib/trireme/up")]
     data: PathBuf,
-    /// Registry mirrors and credentials, k3s's registries.yaml
+    /// Registry mirrors and credentials, in the format of k3s's registries.yaml
     #[arg(long)]
     registries: Option<PathBuf>,
-    /// Which resolvers the nodes ask about names outside the cluster, instead of /etc/resolv.conf
+    /// Resolver configuration for DNS names outside the cluster [default: /etc/resolv.conf]
     #[arg(long)]
     resolv_conf: Option<PathBuf>,
-    /// Who else says who users are: the servers' --authentication-config
+    /// Path to an AuthenticationConfiguration file that lists trusted OIDC issuers; passed to every server
     #[arg(long)]
     authentication_config: Option<PathBuf>,
-    /// Leave the sample application out
+    /// Do not deploy the sample application
     #[arg(long)]
     no_sample: bool,
     #[command(flatten)]
@@ -98,7 +98,7 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
         }
         None => {
             let (servers, nodes) = (options.servers, options.nodes);
-            // The servers find it in their environment, too.
+            // The servers inherit this variable and use the same pod CIDRs.
             let pod_cidrs = std::env::var("TRIREME_CLUSTER_CIDR").unwrap_or_default();
             network::allocate(
                 &data,
@@ -142,7 +142,7 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
     Ok(())
 }
 
-/// A cluster that is there keeps its size: what asks for another is told so.
+/// Rejects `--servers` and `--nodes` values that differ from an existing cluster's size, which cannot change.
 fn check_size(options: &Options, data: &std::path::Path, state: &State) -> Result<()> {
     let (servers, nodes) = (state.servers().count(), state.nodes().count());
     let differs =
@@ -164,7 +164,7 @@ async fn start(options: &Options, data: &std::path::Path, state: &mut State) -> 
     let subnet = network::subnets(state)?;
     network::share_uplink(state)?;
     state.save(data)?;
-    // All machines' directories as one, so that they can go on having links to the same files.
+    // Share the whole data directory as one mount, so that hard links between the machines' directories keep working.
     if let Err(error) = trireme_container::share(data) {
         report(format!(
             "CSI drivers will not be able to mount volumes: {error}"
@@ -182,7 +182,8 @@ async fn start(options: &Options, data: &std::path::Path, state: &mut State) -> 
         .iter()
         .map(|machine| machine.name.clone())
         .collect();
-    // One that has lost its directory joins the others; it alone would begin another cluster.
+    // Prefer a server that still has its state. One that lost its directory must join the others, or it would bootstrap
+    // a second cluster.
     let known = state
         .servers()
         .find(|machine| machine.data.join("server.json").exists());
@@ -192,7 +193,7 @@ async fn start(options: &Options, data: &std::path::Path, state: &mut State) -> 
         .servers()
         .map(|machine| SocketAddr::new(machine.address, API_PORT).to_string())
         .collect();
-    // The API's times are whole seconds.
+    // API timestamps have a resolution of one second.
     let started_at = Timestamp::from_second(Timestamp::now().as_second())?;
     let mut started = BTreeSet::new();
     let mut cgroup_roots: std::collections::BTreeMap<String, String> = names
@@ -232,7 +233,7 @@ async fn start(options: &Options, data: &std::path::Path, state: &mut State) -> 
         state.save(data)?;
         if *name == first.name {
             report(format!("{name} at {address}: starting"));
-            // The others need its token and its CA, which it makes at its first start.
+            // The other machines need the token and CA that this server creates on its first start.
             ready::token(&first, state).await?;
             report(format!("{name}: created the cluster CA and join token"));
         }
@@ -284,7 +285,7 @@ async fn start(options: &Options, data: &std::path::Path, state: &mut State) -> 
     Ok(())
 }
 
-/// The command line of a machine: what a person would type on a real one.
+/// Returns a machine's command-line arguments, the same that an operator would use on a real machine.
 fn arguments(
     machine: &Machine,
     first: &Machine,
@@ -331,7 +332,7 @@ fn arguments(
 
 fn print_next_steps(data: &std::path::Path, state: &State, no_sample: bool) {
     let kubeconfig = data.join("kubeconfig");
-    // The name that works in the reader's shell, which may not find this program on its PATH.
+    // Print the full path, because this binary may not be on the user's `PATH`.
     let program = std::env::current_exe()
         .map_or_else(|_| "trireme".to_owned(), |path| path.display().to_string());
     println!("\nThree things to try:\n");
@@ -345,7 +346,7 @@ fn print_next_steps(data: &std::path::Path, state: &State, no_sample: bool) {
     } else {
         println!("  kubectl create deployment web --image=trireme.local/hello --replicas=2");
     }
-    // One of two is no majority.
+    // A cluster of two servers loses quorum if one is killed.
     if state.servers().count() > 2 {
         println!(
             "  kill -9 <PID of the leader above>; {program} status --data {}    # the cluster stays available",

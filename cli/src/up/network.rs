@@ -1,4 +1,4 @@
-//! The machines' network: a bridge, and a namespace behind it for each machine.
+//! Network of `trireme up`: a bridge, and a network namespace with a veth pair for each machine.
 
 use std::fs::File;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -10,13 +10,13 @@ use trireme_network::{Address, Cidr, run_in, topology};
 use super::record;
 use super::state::{Ipv6, Machine, Role, State};
 
-/// Where `ip netns` looks, so that `ip netns exec NAME` works for people.
+/// The directory that `ip netns` uses, so that `ip netns exec NAME` works.
 const NAMESPACES: &str = "/run/netns";
-/// A machine's end of its cable.
+/// Name of a machine's end of its veth pair.
 const INTERFACE: &str = "eth0";
-/// 10.89.N.0/24: one N for each cluster on this machine.
+/// Prefix of the IPv4 subnets 10.89.N.0/24, with one N for each cluster on this host.
 const SUBNET_PREFIX: [u8; 2] = [10, 89];
-/// fd89:0:0:N::/64 likewise.
+/// Prefix of the IPv6 subnets fd89:0:0:N::/64, with the same N.
 const SUBNET_PREFIX_IPV6: u16 = 0xfd89;
 const PREFIX_LENGTH_IPV6: u8 = 64;
 const SERVER_HOST: u8 = 11;
@@ -24,13 +24,15 @@ const NODE_HOST: u8 = 101;
 const PREFIX_LENGTH: u8 = 24;
 pub const MAX_SERVERS: u8 = 9;
 pub const MAX_NODES: u8 = 100;
-/// First choice for kubectl's port on 127.0.0.1, of the first cluster; the next free one otherwise.
+/// Preferred port of the first cluster's load balancer on 127.0.0.1. If it is in use, the next free port is chosen.
 const API_PORT: u16 = 6443;
 const MAX_PORT_ATTEMPTS: u16 = 200;
 
-/// Chooses names and addresses for a new cluster and makes the bridge, under a lock, so that two
-/// `up`s at once choose differently. Where the first of the pods' `ranges` is of IPv6, the machines have their families;
-/// otherwise IPv4, over which IPv6 can go, too.
+/// Allocates names and addresses for a new cluster and creates its bridge, under a lock that serializes concurrent `up`
+/// commands.
+///
+/// If the primary pod CIDR is IPv6, the machines get addresses in the same IP families as the pods. Otherwise they only
+/// get IPv4, which can carry IPv6 pod traffic too.
 pub fn allocate(data: &Path, servers: u8, nodes: u8, pod_cidrs: &str) -> Result<State> {
     let _lock = lock()?;
     let number = free_subnet()?;
@@ -83,7 +85,7 @@ pub fn allocate(data: &Path, servers: u8, nodes: u8, pod_cidrs: &str) -> Result<
             };
             state.machines.push(Machine {
                 namespace: PathBuf::from(NAMESPACES).join(format!("trireme-{}-{name}", state.id)),
-                // At most 15 bytes, as the kernel wants it.
+                // The kernel limits interface names to 15 bytes.
                 link: format!("{}{}{}", state.id, &role_name[..1], index + 1),
                 data: data.join(&name),
                 log: data.join("logs").join(format!("{name}.log")),
@@ -95,13 +97,13 @@ pub fn allocate(data: &Path, servers: u8, nodes: u8, pod_cidrs: &str) -> Result<
             });
         }
     }
-    // Written down before it is made: `down` can then remove what a killed `up` left.
+    // Save the state before creating anything, so that `down` can clean up after a killed `up`.
     state.save(data)?;
     create_bridge(&state).context("failed to create the cluster's bridge")?;
     Ok(state)
 }
 
-/// The bridge's address of IPv4, where the machines have any.
+/// Returns the bridge's IPv4 address, or `None` for an IPv6-only cluster.
 fn ipv4_gateway(state: &State) -> Option<Ipv4Addr> {
     let has_ipv4 = state.ipv6.is_none_or(|ipv6| !ipv6.alone);
     has_ipv4.then_some(state.gateway)
@@ -148,7 +150,8 @@ fn connect_machine(state: &State, machine: &Machine) -> Result<()> {
     Ok(())
 }
 
-/// For a cluster that is there already: since this machine's restart another one may have begun under its number.
+/// Reclaims the subnet of an existing cluster. Fails if another cluster has taken its number since the host was
+/// rebooted.
 pub fn reclaim(state: &State, data: &Path) -> Result<()> {
     let _lock = lock()?;
     if let Some(other) = record::successor(state, data) {
@@ -163,7 +166,7 @@ pub fn reclaim(state: &State, data: &Path) -> Result<()> {
     record::write(state)
 }
 
-/// Makes what is missing of the machines' namespaces and cables; run again, it does nothing.
+/// Creates any missing namespaces and veth pairs of the machines. Idempotent.
 pub fn connect(state: &State) -> Result<()> {
     if !topology::link_exists(&state.bridge)? {
         create_bridge(state)?;
@@ -185,7 +188,7 @@ pub fn connect(state: &State) -> Result<()> {
     Ok(())
 }
 
-/// Removes the namespaces, cables and the bridge; what is gone already is no error.
+/// Removes the namespaces, veth pairs and bridge, ignoring those that do not exist.
 pub fn remove(state: &State) -> Result<()> {
     for machine in &state.machines {
         topology::delete_link(&machine.link)?;
@@ -203,7 +206,8 @@ pub fn remove(state: &State) -> Result<()> {
     Ok(())
 }
 
-/// Lets the machines out, and notes whether this machine forwarded before the first of its clusters.
+/// Enables forwarding and masquerading for the machines, and records whether forwarding was enabled before the first
+/// cluster on this host started.
 pub fn share_uplink(state: &mut State) -> Result<()> {
     let table = uplink_table(state);
     let others: Vec<State> = others(state).collect();
@@ -223,19 +227,19 @@ pub fn share_uplink(state: &mut State) -> Result<()> {
     Ok(())
 }
 
-/// The other clusters on this machine.
+/// Returns the other clusters on this host.
 fn others(state: &State) -> impl Iterator<Item = State> {
     let own = state.id.clone();
     let all = record::all().into_iter().map(|record| record.state);
     all.filter(move |other| other.id != own)
 }
 
-/// The nft table that lets the machines out.
+/// Returns the name of the nftables table that masquerades the machines' traffic.
 fn uplink_table(state: &State) -> String {
     format!("trireme_{}", state.id)
 }
 
-/// Where the machines' addresses are, for people.
+/// Formats the machines' subnets for display.
 pub fn subnets(state: &State) -> Result<String> {
     let mut all = Vec::new();
     if let Some(ipv6) = state.ipv6 {
@@ -247,7 +251,7 @@ pub fn subnets(state: &State) -> Result<String> {
     Ok(all.join(" and "))
 }
 
-/// On a directory that every machine has, so that no file is left of it.
+/// Takes the host-wide allocation lock. It locks `/run` itself, so that no lock file is left behind.
 pub fn lock() -> Result<nix::fcntl::Flock<File>> {
     let path = Path::new("/run");
     let file = File::open(path).with_context(|| format!("failed to open {}", path.display()))?;
@@ -257,7 +261,7 @@ pub fn lock() -> Result<nix::fcntl::Flock<File>> {
 }
 
 fn free_subnet() -> Result<u8> {
-    // A cluster that is being removed has its number to the end, though its bridge is gone.
+    // A cluster that is being removed keeps its number until the end, even after its bridge is deleted.
     let recorded: Vec<String> = record::all().into_iter().map(|it| it.state.id).collect();
     let taken: Vec<Ipv4Addr> = nix::ifaddrs::getifaddrs()
         .context("failed to list this machine's addresses")?
@@ -283,8 +287,8 @@ fn free_subnet() -> Result<u8> {
              `trireme down`")
 }
 
-/// Each cluster's number has a first choice of its own: a port is taken only when all its machines run, and until then
-/// would look free to the next cluster.
+/// Returns a free port for the load balancer. Each cluster number starts at a different port, because a port is only
+/// bound once all machines run and would look free to another cluster until then.
 fn free_port(number: u8) -> Result<u16> {
     let first = API_PORT + u16::from(number.saturating_sub(1));
     for port in first..first + MAX_PORT_ATTEMPTS {

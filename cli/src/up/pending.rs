@@ -1,23 +1,23 @@
-//! Why pods do not serve yet: what their own status and the nodes' say of it, and what is to be done.
+//! Explains why pods are not ready yet, from pod and node status, and suggests a next step.
 
 use serde_json::Value;
 
 use crate::status::is_ready;
 
-/// Of a container that is on its way.
+/// Waiting reasons of a container that is starting normally.
 const STARTING_REASONS: [&str; 2] = ["ContainerCreating", "PodInitializing"];
-/// Conditions of a node that keep pods away while they hold.
+/// Node conditions that prevent scheduling while they are true.
 const PRESSURES: [&str; 4] = [
     "DiskPressure",
     "MemoryPressure",
     "PIDPressure",
     "NetworkUnavailable",
 ];
-/// Said at most: the others are the same mostly.
+/// Maximum number of reasons reported; the rest are usually duplicates.
 const MAX_REASONS: usize = 6;
 
-/// Each thing that keeps a pod from serving, or keeps pods from a node: its name, reason and message, and what to do.
-/// `data` is where the nodes of this machine keep what they need.
+/// Returns one line for each problem that keeps a pod from becoming ready or a node from accepting pods: the object,
+/// reason, message and advice. `data` is the data directory of the local nodes.
 pub fn reasons(pods: &[Value], nodes: &[Value], data: &str) -> Vec<String> {
     let waiting = pods
         .iter()
@@ -49,7 +49,7 @@ fn condition<'a>(object: &'a Value, name: &str) -> Option<&'a Value> {
         .find(|condition| condition["type"] == name)
 }
 
-/// `what: reason: message; advice`, without what is not there.
+/// Formats `object: reason: message; advice`, omitting empty parts.
 fn line(object: &str, reason: &str, message: &str, advice: &str) -> String {
     let parts: Vec<&str> = [object, reason, message]
         .into_iter()
@@ -141,7 +141,7 @@ fn pod_problems(pod: &Value) -> Vec<String> {
     all
 }
 
-/// A message with how the container ended.
+/// Appends the container's exit code to a message.
 fn with_exit_code(message: &str, terminated: &Value) -> String {
     let code = terminated["exitCode"]
         .as_i64()
@@ -149,7 +149,7 @@ fn with_exit_code(message: &str, terminated: &Value) -> String {
     format!("{message}{code}").trim_start().to_owned()
 }
 
-/// What helps where a pod finds no node, by the scheduler's words.
+/// Returns advice for an unschedulable pod, based on the scheduler's message.
 fn scheduling_advice(message: &str) -> &'static str {
     if message.contains("no nodes available") || message.contains("0/0 nodes") {
         "the cluster has no node yet: `trireme up --nodes 1`"
@@ -166,7 +166,7 @@ fn scheduling_advice(message: &str) -> &'static str {
     }
 }
 
-/// What helps where an image is missing.
+/// Returns advice for an image pull failure.
 fn image_pull_advice(reason: &str) -> Option<&'static str> {
     match reason {
         "ErrImagePull" | "ImagePullBackOff" => Some(

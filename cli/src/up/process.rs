@@ -1,4 +1,4 @@
-//! Processes that outlive the command that started them, and how to find and end exactly those.
+//! Starts detached processes that outlive `trireme up`, and later identifies and stops exactly those.
 
 use std::fs::File;
 use std::os::unix::process::CommandExt;
@@ -11,19 +11,19 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 
-/// A process by number and start time, so that a reused number is never taken for it.
+/// Identifies a process by PID and start time, so that a reused PID is never mistaken for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProcessId {
     pub pid: i32,
-    /// Clock ticks after boot: field 22 of /proc/PID/stat.
+    /// Start time in clock ticks since boot: field 22 of `/proc/PID/stat`.
     pub start_ticks: u64,
 }
 
-/// What a running process uses.
+/// Resource usage of a running process.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Usage {
     pub resident_bytes: u64,
-    /// Processor time since its start.
+    /// CPU time since the process started.
     pub cpu: Duration,
 }
 
@@ -35,8 +35,8 @@ impl ProcessId {
         })
     }
 
-    /// Until its last thread has ended: a killed process is a zombie at once by its first thread, while another that waits
-    /// for the disk still holds its files and locks.
+    /// Returns true until the last thread has exited. A killed process shows as a zombie as soon as its main thread
+    /// exits, while a thread that is blocked on disk I/O still holds its files and locks.
     pub fn is_alive(self) -> bool {
         let zombie = stat_text(self.pid).is_some_and(|stat| stat.starts_with('Z'));
         let threads = stat_field(self.pid, 20).unwrap_or(0);
@@ -44,19 +44,19 @@ impl ProcessId {
         !exited && stat_field(self.pid, 22) == Some(self.start_ticks)
     }
 
-    /// Asks it to end, and after `grace` makes it. Returns once it is gone.
+    /// Sends SIGTERM, and SIGKILL after `grace`. Returns once the process has exited.
     pub fn end(self, grace: Duration) {
         self.signal(Signal::SIGTERM);
         if !self.wait_for_exit(grace) {
             self.signal(Signal::SIGKILL);
-            // The kernel needs a moment, never more than this.
+            // Give the kernel time to tear the process down.
             self.wait_for_exit(Duration::from_secs(5));
         }
     }
 
     pub fn signal(self, signal: Signal) {
         if self.is_alive() {
-            // It may have ended since: then there is nothing left to do.
+            // An error means that the process has exited in the meantime.
             let _ = kill(Pid::from_raw(self.pid), signal);
         }
     }
@@ -67,7 +67,7 @@ impl ProcessId {
             if Instant::now() >= deadline {
                 return false;
             }
-            // Reap it where it is our own child; it is not where an earlier command started it.
+            // Reap the process if it is a child of this one. It is not if an earlier command started it.
             let _ = nix::sys::wait::waitpid(
                 Pid::from_raw(self.pid),
                 Some(nix::sys::wait::WaitPidFlag::WNOHANG),
@@ -95,8 +95,7 @@ impl ProcessId {
     }
 }
 
-/// Starts this same program with `arguments` inside a network namespace, in a session of its own,
-/// with its output appended to `log`.
+/// Starts this binary with `arguments` in a network namespace and a new session, with its output appended to `log`.
 pub fn start(arguments: &[String], namespace: Option<&Path>, log: &Path) -> Result<ProcessId> {
     let program =
         std::env::current_exe().context("failed to get the path of the current executable")?;
@@ -119,7 +118,7 @@ pub fn start(arguments: &[String], namespace: Option<&Path>, log: &Path) -> Resu
         .stdout(output)
         .stderr(errors)
         .current_dir("/");
-    // SAFETY: setsid is a plain system call, safe between fork and exec.
+    // SAFETY: `setsid` is async-signal-safe, so it can be called between fork and exec.
     unsafe {
         command.pre_exec(|| {
             nix::unistd::setsid().map_err(std::io::Error::from)?;
@@ -142,20 +141,20 @@ pub fn start(arguments: &[String], namespace: Option<&Path>, log: &Path) -> Resu
     })
 }
 
-/// The last lines of a log, for an error message.
+/// Returns the last lines of a log, for an error message.
 pub fn tail(log: &Path, lines: usize) -> String {
     let text = std::fs::read_to_string(log).unwrap_or_default();
     let all: Vec<&str> = text.lines().collect();
     all[all.len().saturating_sub(lines)..].join("\n")
 }
 
-/// Everything after the command's name, which may itself contain spaces and parentheses.
+/// Returns the part of `/proc/PID/stat` after the command name, which may itself contain spaces and parentheses.
 fn stat_text(pid: i32) -> Option<String> {
     let text = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     Some(text.rsplit_once(") ")?.1.to_owned())
 }
 
-/// A numeric field of /proc/PID/stat by proc(5)'s numbering; the first after the name is 3.
+/// Returns a numeric field of `/proc/PID/stat`, numbered as in proc(5): the first field after the name is 3.
 fn stat_field(pid: i32, number: usize) -> Option<u64> {
     stat_text(pid)?.split(' ').nth(number - 3)?.parse().ok()
 }
@@ -180,11 +179,12 @@ mod tests {
     fn process_is_alive_until_last_thread_exits() {
         extern "C" fn waits(_: *mut libc::c_void) -> *mut libc::c_void {
             loop {
-                // SAFETY: a plain system call.
+                // SAFETY: `pause` has no preconditions.
                 unsafe { libc::pause() };
             }
         }
-        // SAFETY: the child makes a thread of C's library and system calls, nothing that another thread may have locked.
+        // SAFETY: the child only calls `pthread_create` and raw system calls, which take no lock that another thread
+        // may hold.
         let pid = unsafe {
             let pid = libc::fork();
             if pid == 0 {
@@ -195,7 +195,7 @@ mod tests {
                     waits,
                     std::ptr::null_mut(),
                 );
-                // Ends the first thread alone.
+                // Exit only the main thread.
                 libc::syscall(libc::SYS_exit, 0);
             }
             pid
@@ -218,14 +218,14 @@ mod tests {
             .stdout(Stdio::piped())
             .spawn()
             .expect("sh");
-        // The trap is set once the shell has spoken.
+        // The shell prints a line after it has set the trap.
         let mut line = [0_u8; 1];
         std::io::Read::read_exact(child.stdout.as_mut().expect("piped"), &mut line)
             .expect("the shell should print a line");
         let process = ProcessId::of(i32::try_from(child.id()).expect("fits")).expect("alive");
         process.end(Duration::from_millis(50));
         assert!(!process.is_alive());
-        // `end` may have reaped it already: then there is nothing to wait for.
+        // `end` may already have reaped the child.
         let _ = child.wait();
     }
 }

@@ -1,4 +1,4 @@
-//! Waiting for conditions, with the reason when one does not come.
+//! Readiness checks of `trireme up`: waits for conditions, and reports the reason on timeout.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -16,21 +16,21 @@ use super::process::tail;
 use super::state::{Machine, State};
 use crate::status::is_ready;
 
-/// Between looks at a condition.
+/// Interval between checks of a condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// A healthy start takes a few seconds; a slow or loaded disk gets this long.
+/// Timeout for each condition. A healthy start takes a few seconds; the rest allows for a slow or busy disk.
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
-/// What is in the next namespace answers at once or not at all.
+/// Connect timeout. An address in a local network namespace responds immediately or not at all.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
-/// Between looks at what keeps pods.
+/// Interval between checks of why pods are not ready.
 const DIAGNOSIS_INTERVAL: Duration = Duration::from_secs(1);
-/// What keeps pods for so long is told while it is waited for.
+/// How long to wait before reporting why pods are not ready.
 const REPORT_DELAY: Duration = Duration::from_secs(10);
-/// Lines of a log shown when a process has ended.
+/// Number of log lines shown when a process has exited.
 const TAIL_LINES: usize = 15;
 
-/// Looks until `look` answers `None`; what it answers otherwise is what is waited for. Ends early when
-/// one of the machines' processes has ended.
+/// Polls `check` until it returns `None`; `Some` describes what is still missing. Fails early if a machine's process
+/// exits.
 pub async fn until(
     state: &State,
     mut check: impl AsyncFnMut() -> Result<Option<String>>,
@@ -57,7 +57,7 @@ pub async fn until(
     }
 }
 
-/// The first server's token and identity exist.
+/// Waits until the first server has written its token and identity.
 pub async fn token(first: &Machine, state: &State) -> Result<()> {
     let path = first.data.join("server.json");
     until(state, async || {
@@ -66,7 +66,7 @@ pub async fn token(first: &Machine, state: &State) -> Result<()> {
     .await
 }
 
-/// Writes the administrator's kubeconfig for this machine's own local address.
+/// Writes the administrator's kubeconfig, pointing to the local load balancer.
 pub async fn kubeconfig(data: &Path, first: &Machine, state: &State) -> Result<()> {
     let source = first.data.join("kubeconfig");
     until(state, async || {
@@ -76,7 +76,7 @@ pub async fn kubeconfig(data: &Path, first: &Machine, state: &State) -> Result<(
     super::kubeconfig::ensure(&data.join("kubeconfig"), &source, state.api_port)
 }
 
-/// Every server is a healthy voter.
+/// Waits until every server is a healthy voter.
 pub async fn servers(client: &Client, state: &State, report: &impl Fn(String)) -> Result<()> {
     let wanted = state.servers().count();
     let mut reported = 0;
@@ -94,8 +94,8 @@ pub async fn servers(client: &Client, state: &State, report: &impl Fn(String)) -
     .await
 }
 
-/// Every node is Ready and has said so since `begin`: of a machine that was started again, the cluster shows for
-/// a while what was true before.
+/// Waits until every node is Ready. Nodes in `started` must also have sent a heartbeat since `begin`, because a
+/// restarted node's previous status remains visible for a while.
 pub async fn nodes(
     client: &Client,
     state: &State,
@@ -120,7 +120,7 @@ pub async fn nodes(
     .await
 }
 
-/// Something takes connections there: replicas that are available by name may be those of before a restart.
+/// Waits until `address` accepts connections. Replicas that are reported as available may be from before a restart.
 pub async fn accepts(state: &State, address: SocketAddr) -> Result<()> {
     until(state, async || {
         let connecting = tokio::net::TcpStream::connect(address);
@@ -134,14 +134,14 @@ pub async fn accepts(state: &State, address: SocketAddr) -> Result<()> {
     .await
 }
 
-/// When the node last told of its own state; the API keeps whole seconds.
+/// Returns the time of the node's last heartbeat, in whole seconds.
 fn heartbeat(node: &Value) -> Option<Timestamp> {
     let conditions = node["status"]["conditions"].as_array()?;
     let ready = conditions.iter().find(|one| one["type"] == "Ready")?;
     ready["lastHeartbeatTime"].as_str()?.parse().ok()
 }
 
-/// Every replica of a deployment is available. What keeps its pods is told when it has done so for a while.
+/// Waits until all replicas of a Deployment are available. After a delay, reports why its pods are not ready.
 pub async fn deployment(
     client: &Client,
     state: &State,
@@ -181,7 +181,7 @@ pub async fn deployment(
     .await
 }
 
-/// What keeps a deployment's pods; nothing when that cannot be read now.
+/// Returns the reasons why a Deployment's pods are not ready, or none if the API is unavailable.
 async fn pods_reasons(client: &Client, state: &State, deployment: &Value) -> Vec<String> {
     let labels = deployment["spec"]["selector"]["matchLabels"].as_object();
     let selector: Vec<String> = labels
@@ -209,7 +209,7 @@ async fn pods_reasons(client: &Client, state: &State, deployment: &Value) -> Vec
         .map(|node| node.data.display().to_string())
         .unwrap_or_default();
     let mut all = pending::reasons(&pods.items, &nodes.items, &data);
-    // The pods themselves may be refused.
+    // Admission may have rejected the pods.
     if let Some(failure) = deployment["status"]["conditions"]
         .as_array()
         .and_then(|all| all.iter().find(|one| one["type"] == "ReplicaFailure"))
@@ -221,7 +221,7 @@ async fn pods_reasons(client: &Client, state: &State, deployment: &Value) -> Vec
     all
 }
 
-/// Tells of each step once; answers what is missing.
+/// Reports each increase of `count` once. Returns a description of what is missing, if anything.
 fn progress(
     count: usize,
     wanted: usize,

@@ -1,5 +1,6 @@
-//! What runs on this machine, outside of the clusters' own directories: a cluster whose directory was
-//! deleted is still found and ended. Like what it tells of, it does not survive the machine's restart.
+//! Host-wide records of the running `trireme up` clusters, stored outside their data directories so that a cluster
+//! whose directory was deleted can still be found and stopped. Like the processes that they describe, the records do
+//! not survive a reboot.
 
 use std::path::{Path, PathBuf};
 
@@ -9,7 +10,7 @@ use super::state::State;
 
 const RECORDS: &str = "/run/trireme";
 
-/// One cluster on this machine and the directory that it was started with.
+/// A cluster on this host and its data directory.
 #[derive(Clone, Debug)]
 pub struct Record {
     pub data: PathBuf,
@@ -20,7 +21,8 @@ fn path(records: &Path, state: &State) -> PathBuf {
     records.join(format!("{}.json", state.id))
 }
 
-/// Of every cluster on this machine. What cannot be read is passed over: it is half written or not ours.
+/// Returns the records of all clusters on this host. Unreadable files, which are partially written or unrelated, are
+/// skipped.
 pub fn all() -> Vec<Record> {
     all_in(Path::new(RECORDS))
 }
@@ -42,14 +44,14 @@ fn all_in(records: &Path) -> Vec<Record> {
     found
 }
 
-/// The cluster that was started with `data`, as last written down.
+/// Returns the last recorded state of the cluster whose data directory is `data`.
 pub fn of(data: &Path) -> Option<State> {
     let found = all().into_iter().find(|record| record.data == data);
     found.map(|record| record.state)
 }
 
-/// The directory of the cluster that has this one's number on this machine, where that is another: its namespaces,
-/// cables, rules and cgroups are called alike.
+/// Returns the data directory of another cluster that has taken this cluster's number, and therefore has the same names
+/// for namespaces, links, rules and cgroups.
 pub fn successor(state: &State, data: &Path) -> Option<PathBuf> {
     let has_same_id = |record: &Record| record.state.id == state.id && record.data != data;
     all()
@@ -73,9 +75,9 @@ pub fn remove(state: &State) {
 }
 
 fn remove_in(records: &Path, state: &State) {
-    // Gone already, or the machine has restarted since.
+    // The record may already be deleted, or the host may have rebooted.
     let _ = std::fs::remove_file(path(records, state));
-    // The last one takes the directory along.
+    // This only succeeds after the last record is removed.
     let _ = std::fs::remove_dir(records);
 }
 

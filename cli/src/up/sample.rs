@@ -1,4 +1,4 @@
-//! The sample application: one Deployment and one Service of the built-in image.
+//! The sample application: a Deployment and a Service that run the built-in image.
 
 use anyhow::Result;
 use serde_json::json;
@@ -12,7 +12,7 @@ pub const NODE_PORT: u16 = 30080;
 const NAME: &str = "hello";
 const NAMESPACE: &str = "default";
 
-/// Applies it; applied again it changes nothing.
+/// Applies the sample's manifests. Idempotent.
 pub async fn apply(client: &Client, state: &State) -> Result<()> {
     let nodes = state.nodes().count();
     let labels = json!({"app": NAME});
@@ -64,7 +64,7 @@ pub async fn apply(client: &Client, state: &State) -> Result<()> {
         until(state, async || {
             match client.apply(kind, &object, &options).await {
                 Ok(_) => Ok(None),
-                // The leader may change while it is written; to apply again does no harm.
+                // The leader may change during the write. Applying again is harmless.
                 Err(error) if error.is_transient() || error.is_outcome_unknown() => Ok(Some(
                     format!("failed to apply {} {NAME}: {error}", kind.kind()),
                 )),
@@ -76,7 +76,7 @@ pub async fn apply(client: &Client, state: &State) -> Result<()> {
     Ok(())
 }
 
-/// Until every replica is available and the service answers.
+/// Waits until all replicas are available and the Service accepts connections.
 pub async fn wait(client: &Client, state: &State, say: &impl Fn(String)) -> Result<()> {
     ready::deployment(client, state, (NAMESPACE, NAME), say).await?;
     match state.nodes().next() {

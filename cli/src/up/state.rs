@@ -1,5 +1,5 @@
-//! What `trireme up` made, written down before it is made, so that `trireme down` can remove it
-//! even when `up` was killed half-way.
+//! State of a `trireme up` cluster. Resources are recorded before they are created, so that `trireme down` can remove
+//! them even if `up` was killed.
 
 use std::fs::File;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -23,63 +23,63 @@ pub enum Role {
     Node,
 }
 
-/// One machine of the cluster: a network namespace with one process in it.
+/// A simulated machine: a network namespace with one process in it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Machine {
     pub name: String,
     pub role: Role,
     pub address: IpAddr,
-    /// Behind one of IPv6, where the cluster has both families.
+    /// Secondary IPv4 address, in a dual-stack cluster whose primary family is IPv6.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub second: Option<Ipv4Addr>,
     pub namespace: PathBuf,
-    /// The bridge's end of its cable.
+    /// Name of the bridge's end of the machine's veth pair.
     pub link: String,
     pub data: PathBuf,
     pub log: PathBuf,
     pub process: Option<ProcessId>,
 }
 
-/// The machines' network of IPv6.
+/// IPv6 configuration of the machines' network.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Ipv6 {
-    /// The bridge's own address; machines follow it.
+    /// The bridge's address. The machines get higher addresses in the same subnet.
     pub gateway: Ipv6Addr,
-    /// They have no IPv4.
+    /// True if the machines have no IPv4 addresses.
     pub alone: bool,
-    /// Forwarding of IPv6 before we turned it on.
+    /// State of IPv6 forwarding before `up` enabled it.
     pub forwarding_was_on: Option<bool>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct State {
-    /// Short and unique on this machine: part of every name made here.
+    /// Short ID, unique on this host, that is part of every resource name.
     pub id: String,
     pub bridge: String,
-    /// The bridge's own address of IPv4, unless the cluster has IPv6 alone; machines follow it.
+    /// The bridge's IPv4 address; unused in an IPv6-only cluster. The machines get higher addresses in the same subnet.
     pub gateway: Ipv4Addr,
-    /// Where IPv6 is the cluster's first family.
+    /// Set if IPv6 is the cluster's primary IP family.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ipv6: Option<Ipv6>,
     pub machines: Vec<Machine>,
-    /// Where this machine's own kubectl reaches the servers.
+    /// Port of the load balancer on 127.0.0.1, which kubectl connects to.
     pub api_port: u16,
     pub balancer: Option<ProcessId>,
-    /// Forwarding before we turned it on.
+    /// State of IPv4 forwarding before `up` enabled it.
     pub forwarding_was_on: Option<bool>,
-    /// What the nodes are told, also when they start again.
+    /// The nodes' `--registries` flag, kept for restarts.
     #[serde(default)]
     pub registries: Option<PathBuf>,
     #[serde(default)]
     pub resolv_conf: Option<PathBuf>,
-    /// And the servers.
+    /// The servers' `--authentication-config` flag, kept for restarts.
     #[serde(default)]
     pub authentication_config: Option<PathBuf>,
-    /// What the servers note of requests.
+    /// The servers' audit logging flags.
     pub audit: Option<Audit>,
 }
 
-/// Keeps other `up`s and `down`s from the cluster in `data` until it is dropped.
+/// Locks the cluster in `data` against other `up` and `down` commands until the guard is dropped.
 pub fn lock(data: &Path) -> Result<Flock<File>> {
     let directory =
         File::open(data).with_context(|| format!("failed to open {}", data.display()))?;
@@ -109,13 +109,14 @@ impl State {
         Ok(Some(state))
     }
 
-    /// In the cluster's directory, and where `down` finds it without that.
+    /// Saves the state in the data directory and in the host-wide record, where `down` finds it if the directory is
+    /// deleted.
     pub fn save(&self, data: &Path) -> Result<()> {
         self.write(&data.join(FILE))?;
         record::write(self)
     }
 
-    /// Whole or not at all.
+    /// Writes the state atomically.
     pub fn write(&self, path: &Path) -> Result<()> {
         let text = serde_json::to_vec_pretty(self)?;
         trireme_atomic_file::replace(path, &text)

@@ -1,4 +1,4 @@
-//! A clock that jumps, of one process alone: libfaketime answers it in the place of the C library.
+//! Clock skew fault. Uses libfaketime to make the wall clock of a single process jump.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use rand_chacha::ChaCha8Rng;
 use super::{ActiveFault, follower};
 use crate::cluster::Machines;
 
-/// Where Debian's package libfaketime puts it.
+/// Path of the library in Debian's `libfaketime` package.
 const LIBRARY: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
 const JUMP_SECONDS: std::ops::Range<i64> = -7_200..7_200;
 const JUMP_INTERVAL: Duration = Duration::from_secs(1);
@@ -29,7 +29,8 @@ pub fn jumps(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<Acti
     let environment = [
         ("LD_PRELOAD", LIBRARY),
         ("FAKETIME_TIMESTAMP_FILE", file.to_str().unwrap_or_default()),
-        // Read again once a second; intervals go by the monotonic clock, which nobody can set.
+        // Reload the offset every second. The monotonic clock is left alone, because it cannot be set on a real host
+        // either.
         ("FAKETIME_CACHE_DURATION", "1"),
         ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
     ];

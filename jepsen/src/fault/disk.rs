@@ -1,4 +1,4 @@
-//! Each server's data lies on a file system of its own, in a file: it can be filled to the last byte, and made to stand still.
+//! Disk faults. Each server stores its data on its own loop-mounted file system, which can be filled or frozen.
 
 use std::fs::File;
 use std::io::Write;
@@ -17,7 +17,7 @@ use rand_chacha::ChaCha8Rng;
 use super::{ActiveFault, follower};
 use crate::cluster::Machines;
 
-/// Room for a run's log and the reserve; the file takes only what is written.
+/// File system size, enough for the Raft log of one run plus the server's disk reserve. The image file is sparse.
 const SIZE: &str = "1G";
 const FROZEN_MS: std::ops::Range<u64> = 20..300;
 const THAWED_MS: std::ops::Range<u64> = 10..100;
@@ -35,7 +35,7 @@ fn run(command: &mut Command) -> Result<()> {
 }
 
 impl Disks {
-    /// Mounts one for each server where `trireme up` will keep its data.
+    /// Mounts a file system for each server at the path where `trireme up` stores its data.
     pub fn mount(scratch: &Path, servers: &[String]) -> Result<Self> {
         let mut disks = Disks(Vec::new());
         for server in servers {
@@ -59,7 +59,7 @@ impl Disks {
         found.with_context(|| format!("no test disk is mounted for {server}"))
     }
 
-    /// A new disk in the place of a server's.
+    /// Deletes everything on a server's disk, to simulate a disk replacement.
     pub fn wipe(&self, server: &str) -> Result<()> {
         for entry in std::fs::read_dir(self.of(server)?)? {
             let path = entry?.path();
@@ -77,7 +77,7 @@ impl Disks {
 impl Drop for Disks {
     fn drop(&mut self) {
         for path in &self.0 {
-            // `trireme down` may have done it.
+            // `trireme down` may have unmounted it already.
             let _ = umount2(path.as_path(), MntFlags::MNT_DETACH);
         }
     }
@@ -87,7 +87,7 @@ pub fn full(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<Activ
     let name = follower(machines, random)?;
     let filler = machines.disks.of(&name)?.join("filler");
     let mut file = File::create(&filler)?;
-    // Large pieces first, then what is left.
+    // Write large chunks first, then fill the remaining space.
     for size in [1 << 20, 4096, 1] {
         let chunk = vec![1; size];
         loop {
@@ -103,7 +103,7 @@ pub fn full(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<Activ
     })))
 }
 
-// linux/fs.h: stop all writes to a file system, and let them go on.
+// `FIFREEZE` and `FITHAW` from `linux/fs.h`: suspend and resume all writes to a file system.
 nix::ioctl_readwrite!(freeze, b'X', 119, libc::c_int);
 nix::ioctl_readwrite!(thaw, b'X', 120, libc::c_int);
 
@@ -117,7 +117,7 @@ pub fn slow(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<Activ
         move || -> Result<()> {
             while !stopped.load(Ordering::SeqCst) {
                 let mut none = 0;
-                // SAFETY: both take no more than the descriptor of a file system that is ours.
+                // SAFETY: both ioctls only use the descriptor, which refers to a file system that this process mounted.
                 unsafe { freeze(disk.as_raw_fd(), &raw mut none) }.context("freezing")?;
                 std::thread::sleep(Duration::from_millis(random.random_range(FROZEN_MS)));
                 unsafe { thaw(disk.as_raw_fd(), &raw mut none) }.context("thawing")?;

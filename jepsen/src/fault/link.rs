@@ -1,5 +1,6 @@
-//! Slow and lossy links between servers: a relay in each server's network namespace takes over the connections that it makes
-//! to the others. To TCP a lost segment is a pause after which everything comes at once, and that is what a relay can do.
+//! Latency and packet loss between servers. A relay in each server's network namespace intercepts its connections to
+//! the other servers. To a TCP application, a lost segment looks like a pause followed by a burst, which the relay
+//! reproduces.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -23,9 +24,9 @@ use crate::cluster::Machines;
 
 const TABLE: &str = "jepsen_link";
 const PEER_PORT: u16 = 6444;
-/// Tells the relay's own connections from those that it takes over.
+/// Socket mark that exempts the relay's own connections from interception.
 const MARK: u32 = 0x6a65_7073;
-/// On its way in one direction: as much as a socket holds by default.
+/// Chunk size. Together with `MAX_CHUNKS`, it limits the data in flight per direction to about a default socket buffer.
 const CHUNK_BYTES: usize = 16 * 1024;
 const MAX_CHUNKS: usize = 64;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -33,11 +34,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 #[derive(Clone, Copy)]
 struct LinkQuality {
     delay_ms: (u64, u64),
-    /// A piece that is lost comes after a retransmission timeout, and what follows waits for it.
+    /// Loss rate. A lost chunk arrives after a retransmission timeout and delays the chunks behind it.
     lost_one_in: Option<u32>,
 }
 
-/// Linux's least retransmission timeout, doubled by a second loss.
+/// Delay after one loss (Linux's minimum retransmission timeout) and after two, when the timeout has doubled.
 const RETRANSMISSION_MS: [u64; 2] = [200, 600];
 
 impl LinkQuality {
@@ -50,7 +51,7 @@ impl LinkQuality {
     }
 }
 
-/// Takes over connections from a namespace to one address.
+/// Relays intercepted connections from one network namespace to one address.
 struct Relay {
     stopped: Arc<AtomicBool>,
     streams: Arc<Mutex<Vec<TcpStream>>>,
@@ -75,7 +76,7 @@ impl Relay {
                     match listener.accept() {
                         Ok((near, _)) => {
                             let far = trireme_network::run_in(&namespace, || connect(to));
-                            // Where the server is not there, whoever asked finds its connection closed.
+                            // If the destination is unreachable, the client's connection is closed.
                             if let Ok(Ok(far)) = far {
                                 let seeds = [random.random(), random.random()];
                                 join(&streams, near, far, quality, seeds);
@@ -102,7 +103,7 @@ impl Relay {
         let _ = self.accepting.join();
         let streams = self.streams.lock().unwrap_or_else(PoisonError::into_inner);
         for stream in streams.iter() {
-            // It may have been closed by either end.
+            // Either peer may have closed the stream already.
             let _ = stream.shutdown(Shutdown::Both);
         }
     }
@@ -120,7 +121,7 @@ fn connect(to: SocketAddr) -> std::io::Result<TcpStream> {
     Ok(socket.into())
 }
 
-/// Carries bytes both ways until either end closes.
+/// Copies bytes in both directions until either peer closes.
 fn join(
     streams: &Mutex<Vec<TcpStream>>,
     near: TcpStream,
@@ -128,7 +129,7 @@ fn join(
     quality: LinkQuality,
     seeds: [u64; 2],
 ) {
-    // The listener's does not wait, and neither do those that it accepts on every system.
+    // On some systems, accepted sockets inherit the listener's non-blocking mode.
     let _ = near.set_nonblocking(false);
     let (Ok(near_too), Ok(far_too)) = (near.try_clone(), far.try_clone()) else {
         return;
@@ -170,7 +171,7 @@ fn write(mut to: TcpStream, receiver: &Receiver<Chunk>) {
     let _ = to.shutdown(Shutdown::Both);
 }
 
-/// Ends connections to other servers that were made before: the next ones go another way.
+/// Kills existing connections to other servers, so that they are re-established under the current rules.
 fn reset(namespace: &Path) -> Result<()> {
     let mut command = Command::new("ss");
     command.args(["--kill", "--tcp", "--no-header", "dport", "="]);

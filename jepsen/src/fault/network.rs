@@ -1,4 +1,4 @@
-//! Partitions: who hears whom. Packets are dropped in the network namespace of the machine that is not to hear them.
+//! Network partitions, implemented with nftables rules that drop packets in the receiver's network namespace.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -16,10 +16,10 @@ use super::{ActiveFault, random_machine};
 use crate::cluster::Machines;
 
 const TABLE: &str = "jepsen";
-/// How long a flapping link stays as it is.
+/// Time between state changes of a flapping link.
 const FLAP_MS: std::ops::Range<u64> = 50..600;
 
-/// Runs nft in a machine's namespace.
+/// Runs an `nft` script in a machine's network namespace.
 pub(super) fn nft(namespace: &Path, script: &str) -> Result<()> {
     let mut command = Command::new("nft");
     command
@@ -39,7 +39,7 @@ pub(super) fn nft(namespace: &Path, script: &str) -> Result<()> {
     Ok(())
 }
 
-/// A machine's namespace and whom it is not to hear.
+/// A machine's network namespace and the source addresses to drop in it.
 type Rule = (PathBuf, Vec<String>);
 
 fn apply_rules(rules: &[Rule]) -> Result<()> {
@@ -58,7 +58,7 @@ fn apply_rules(rules: &[Rule]) -> Result<()> {
 
 fn remove_rules(rules: &[Rule]) -> Result<()> {
     for (namespace, _) in rules {
-        // Named first, so that it is no error where it is missing.
+        // Declare the table first, so that the deletion succeeds even if it did not exist.
         nft(
             namespace,
             &format!("table ip {TABLE} {{}}\ndelete table ip {TABLE}"),
@@ -67,7 +67,7 @@ fn remove_rules(rules: &[Rule]) -> Result<()> {
     Ok(())
 }
 
-/// Each listener hears none of its speakers.
+/// Builds the rules that make each receiver drop packets from the senders paired with it.
 fn rules(machines: &Machines, pairs: &[(&String, Vec<&String>)]) -> Result<Vec<Rule>> {
     pairs
         .iter()
@@ -88,7 +88,7 @@ fn partition(description: String, rules: Vec<Rule>) -> Result<Option<ActiveFault
     })))
 }
 
-/// One server and whom it is cut off from: every other machine.
+/// Returns a random server and all other machines.
 fn pick_server(machines: &Machines, random: &mut ChaCha8Rng) -> Result<(String, Vec<String>)> {
     let name = random_machine(&machines.servers, random)?;
     let all = machines.servers.iter().chain(&machines.nodes);
@@ -102,7 +102,7 @@ fn isolation_rules(machines: &Machines, name: &String, others: &[String]) -> Res
     rules(machines, &pairs)
 }
 
-/// A node whose agent hears of nothing, and whose pods run on.
+/// Partitions a node from all other machines. Its pods keep running.
 pub fn cut_off_node(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<ActiveFault>> {
     let name = random_machine(&machines.nodes, random)?;
     let all = machines.servers.iter().chain(&machines.nodes);

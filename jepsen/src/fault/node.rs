@@ -1,4 +1,4 @@
-//! Nodes: their agents, and all that runs on them.
+//! Node faults: killing the node agent, or everything that runs on the node.
 
 use anyhow::{Context, Result};
 use nix::sys::signal::Signal;
@@ -19,7 +19,7 @@ pub fn kill_agent(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option
     })))
 }
 
-/// Kills the agent, the containers and what keeps them, at once.
+/// Simulates a power failure by killing the agent, the containers and their shims.
 pub fn lose(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<ActiveFault>> {
     let name = random_machine(&machines.nodes, random)?;
     let args = machines.cluster.stop_machine(&name, Signal::SIGKILL)?;

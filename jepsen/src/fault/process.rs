@@ -1,4 +1,4 @@
-//! Servers' processes: killed, paused, replaced.
+//! Server process faults: kill, pause, upgrade and replace.
 
 use anyhow::Result;
 use nix::sys::signal::{Signal, kill};
@@ -15,7 +15,7 @@ fn kill_servers(machines: &Machines, names: Vec<String>) -> Result<Option<Active
         .map(|name| machines.cluster.pid_of(name))
         .collect();
     for pid in pids? {
-        // All at once first, then each is waited for.
+        // Stop all processes first, so that they fail simultaneously. Then kill each one and wait for it.
         kill(Pid::from_raw(pid), Signal::SIGSTOP)?;
     }
     for name in &names {
@@ -53,7 +53,7 @@ pub fn pause_leader(machines: &Machines, _: &mut ChaCha8Rng) -> Result<Option<Ac
     })))
 }
 
-/// Every server, the leader last, as an operator upgrades a cluster.
+/// Performs a rolling upgrade of the servers, leader last, and then of the nodes.
 pub fn upgrade(machines: &Machines, _: &mut ChaCha8Rng) -> Result<Option<ActiveFault>> {
     if machines.older.is_none() {
         println!("upgrade: skipped: no released binary to upgrade from");
@@ -72,9 +72,9 @@ pub fn upgrade(machines: &Machines, _: &mut ChaCha8Rng) -> Result<Option<ActiveF
     Ok(Some(ActiveFault::new(description, |_| Ok(()))))
 }
 
-/// A machine is lost with its disk; a new one joins under its name.
+/// Simulates the loss of a server and its disk. A new server then joins under the same name.
 pub fn replace(machines: &Machines, _: &mut ChaCha8Rng) -> Result<Option<ActiveFault>> {
-    // The one that began the cluster keeps the administrator's credentials, and is started by other words.
+    // Skip the bootstrap server, which holds the administrator credentials and has different arguments.
     let names = machines.members.leader_first()?;
     let Some(name) = names.into_iter().rfind(|name| name != "server-1") else {
         println!("replace: skipped: the cluster has only one server");

@@ -1,4 +1,4 @@
-//! Lists that are appended to by what was read.
+//! List-append workload: clients append to lists with read-modify-write updates.
 
 use anyhow::Result;
 use async_trait::async_trait;
@@ -12,7 +12,7 @@ use super::{Verdict, Worker, Workload, summarize};
 use crate::api::Client;
 use crate::history::{Event, operations};
 
-/// Two, so that fewer appends meet.
+/// Two lists, to reduce conflicts between appends.
 const NAMES: [&str; 2] = ["list-0", "list-1"];
 
 pub struct Append;
@@ -51,7 +51,7 @@ impl Workload for Append {
     }
 
     async fn work(&self, mut worker: Worker) {
-        // Each client appends numbers of its own.
+        // Each client appends from a disjoint set of numbers.
         let mut next = worker.number as u64;
         while worker.pause_between_operations().await {
             let name = NAMES[worker.random.random_range(0..NAMES.len())];

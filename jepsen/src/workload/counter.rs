@@ -1,4 +1,4 @@
-//! A counter that is read and added to by what was read: nothing acknowledged is lost.
+//! Counter workload: clients increment with read-modify-write updates, and no acknowledged increment may be lost.
 
 use anyhow::Result;
 use async_trait::async_trait;

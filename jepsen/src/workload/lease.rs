@@ -1,5 +1,5 @@
-//! Clients that want to be the one: a Lease as Kubernetes' own components hold it, with a token that grows with every
-//! holder, and a resource that takes no write of an older token.
+//! Leader election workload. Clients compete for a Lease as Kubernetes components do. Each holder gets a larger fencing
+//! token, and a guarded resource must never accept a write with an older token.
 
 use std::time::Duration;
 
@@ -18,10 +18,10 @@ use crate::history::{Event, operations};
 
 const NAME: &str = "the-one";
 const GUARDED: &str = "guarded";
-/// Short, so that a round sees many holders.
+/// Lease duration, short enough that a round has many holders.
 const DURATION: Duration = Duration::from_secs(2);
 const RENEW_INTERVAL: Duration = Duration::from_millis(500);
-/// A holder gives up by itself once in so many renewals.
+/// A holder releases the lease voluntarily in one of this many renewals.
 const RELEASES_ONE_IN: u32 = 10;
 
 pub struct Lease;
@@ -30,20 +30,20 @@ fn path(namespace: &str) -> String {
     format!("/apis/coordination.k8s.io/v1/namespaces/{namespace}/leases")
 }
 
-/// A lease as it was read, and since when it has been the same to this client.
+/// The last lease that a client read, and the time at which the client first saw that version.
 struct Observed {
     lease: Value,
     since: Instant,
 }
 
-/// Writes this client, or nobody, into the lease that was read; answers what is then stored.
+/// Updates the lease in `read` with `holder` (empty to release it). Returns the stored lease on success.
 async fn set_holder(worker: &mut Worker, read: &Value, holder: &str, token: u64) -> Option<Value> {
     let mut lease = read.clone();
     lease["spec"] = json!({
         "holderIdentity": holder,
         "leaseDurationSeconds": DURATION.as_secs(),
         "leaseTransitions": token,
-        // Whoever waits looks for a change, not at the time; it differs with every renewal.
+        // Candidates only watch for changes and ignore the time itself, so a random value is enough.
         "renewTime": format!("2000-01-01T00:00:00.{:06}Z", worker.random.random_range(0..1_000_000)),
     });
     let path = format!("{}/{NAME}", path(&worker.namespace));
@@ -52,7 +52,7 @@ async fn set_holder(worker: &mut Worker, read: &Value, holder: &str, token: u64)
 }
 
 impl Lease {
-    /// Holds the lease as long as it can be renewed, and writes meanwhile.
+    /// Holds the lease for as long as it can be renewed, and performs guarded writes meanwhile.
     async fn hold(&self, worker: &mut Worker, mut lease: Value, token: u64, mut until: Instant) {
         let begun = worker.recorder().elapsed_ms();
         let identity = format!("client-{}", worker.number);
@@ -66,7 +66,7 @@ impl Lease {
             }
             renewal = Instant::now() + RENEW_INTERVAL;
             if !is_running || worker.random.random_ratio(1, RELEASES_ONE_IN) {
-                // From before the release is sent it holds nothing any more.
+                // The tenure ends before the release is sent.
                 end = Some(Instant::now());
                 set_holder(worker, &lease, "", token).await;
                 break;
@@ -82,7 +82,7 @@ impl Lease {
                     lease = renewed;
                     until = sent_at + DURATION;
                 }
-                // Whether it was renewed is not known: it reads what it goes on from.
+                // The outcome of the renewal is unknown, so read the current lease and continue from it.
                 None => {
                     let path = format!("{}/{NAME}", path(&worker.namespace));
                     let read = tokio::time::timeout_at(until, worker.client.get(&path)).await;
@@ -97,8 +97,8 @@ impl Lease {
                 }
             }
         }
-        // Rounded down: the next holder may begin within the same millisecond.
-        // Whatever it was waiting for when its time was over, it knew that it was.
+        // Round the end down, because the next holder may start within the same millisecond. The tenure ends at expiry
+        // even if a request was still pending then.
         let end = end.unwrap_or(until).min(until);
         let late = Instant::now().saturating_duration_since(end);
         let late = u64::try_from(late.as_millis()).unwrap_or(0) + 1;
@@ -114,7 +114,8 @@ impl Lease {
     }
 }
 
-/// A write that only the newest holder may do: the resource keeps the token, and the write is bound to what was read.
+/// Performs a fenced write, which only the newest holder may do. The resource stores the token, and the update is
+/// conditional on the version that was read.
 async fn guarded_write(worker: &mut Worker, token: u64, until: Instant) {
     let Ok(Ok(found)) = tokio::time::timeout_at(
         until,

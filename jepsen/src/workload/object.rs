@@ -1,10 +1,10 @@
-//! A value in a ConfigMap: read, written, and changed only from what was read.
+//! Helpers that use a ConfigMap as a register: read, write and conditional update.
 
 use serde_json::{Value, json};
 
 use crate::api::{ApiResponse, Client, RequestError};
 
-/// What was read: a value and the revision that it has.
+/// A value and the `resourceVersion` at which it was read.
 pub struct VersionedValue {
     pub text: String,
     pub revision: String,
@@ -18,7 +18,7 @@ pub fn object(name: &str, text: &str) -> Value {
     json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": {"value": text}})
 }
 
-/// What a ConfigMap holds; an answer that is no object is an error in words.
+/// Extracts the value from a ConfigMap response. Returns the error message if the response is not a ConfigMap.
 pub fn parse_value(response: &ApiResponse) -> Result<VersionedValue, String> {
     let text = response.body["data"]["value"].as_str();
     let revision = response.body["metadata"]["resourceVersion"].as_str();
@@ -40,10 +40,10 @@ pub async fn read(
     parse_value(&response.map_err(|error| error.to_string())?)
 }
 
-/// How a change ended.
+/// The outcome of a write.
 pub enum WriteOutcome {
     Done(u64),
-    /// Not carried out, for certain.
+    /// The write definitely did not take effect.
     Refused(String),
     Unknown(String),
 }
@@ -55,7 +55,7 @@ impl From<Result<ApiResponse, RequestError>> for WriteOutcome {
                 WriteOutcome::Done(response.revision().unwrap_or(0))
             }
             Ok(response) if response.code < 500 => WriteOutcome::Refused(response.error_message()),
-            // The server may have lost sight of a write that others carry out.
+            // After a 5xx response, the write may still be committed by other servers.
             Ok(response) => WriteOutcome::Unknown(response.error_message()),
             Err(RequestError::NotSent(cause)) => WriteOutcome::Refused(cause),
             Err(RequestError::Unknown(cause)) => WriteOutcome::Unknown(cause),
@@ -63,7 +63,7 @@ impl From<Result<ApiResponse, RequestError>> for WriteOutcome {
     }
 }
 
-/// Writes a value in the place of what was read, and of nothing else.
+/// Replaces the value only if the object is still at the version in `from`.
 pub async fn replace(
     client: &mut Client,
     namespace: &str,

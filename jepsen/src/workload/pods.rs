@@ -1,5 +1,5 @@
-//! Deployments that are scaled and restarted while their machines fail: no pod lives twice, and none begins anew after it was
-//! deleted. Looks at the processes themselves, so it runs where the nodes are on this machine.
+//! Deployment workload. Scales and rolls out a Deployment while machines fail, and checks that no pod runs twice
+//! concurrently or starts again after deletion. It inspects container processes, so the nodes must run on this host.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,10 +17,10 @@ use crate::api::Client;
 use crate::history::{Event, operations};
 
 const REPLICAS: u64 = 3;
-/// Each container finds there which pod it is, and so do we.
+/// Environment variable that identifies the pod of a container process.
 pub(super) const POD_ENV_VAR: &str = "JEPSEN_POD";
 const SCAN_INTERVAL: Duration = Duration::from_millis(100);
-/// Between changes of the Deployment.
+/// Interval between updates of the Deployment.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(3);
 
 pub struct Pods;
@@ -29,7 +29,7 @@ fn deployments(namespace: &str) -> String {
     format!("/apis/apps/v1/namespaces/{namespace}/deployments")
 }
 
-/// Containers' first processes on this machine by process number and start: their pods.
+/// Returns the pod of every container init process on this host, keyed by PID and start time.
 fn running(namespace: &str) -> BTreeMap<(i32, u64), String> {
     let mut found = BTreeMap::new();
     let Ok(entries) = std::fs::read_dir("/proc") else {
@@ -57,7 +57,7 @@ fn running(namespace: &str) -> BTreeMap<(i32, u64), String> {
         let Some(pod) = of_ours else {
             continue;
         };
-        // Field 22 of proc(5): when it began. A container's other processes are not its life.
+        // Field 22 in proc(5) is the start time. Only PID 1 of a container defines its lifetime.
         let stat = String::from_utf8_lossy(&read("stat")).into_owned();
         let fields = stat.rsplit_once(") ").map(|(_, fields)| fields.split(' '));
         let began = fields.and_then(|mut fields| fields.nth(22 - 3)?.parse().ok());
@@ -71,7 +71,7 @@ fn running(namespace: &str) -> BTreeMap<(i32, u64), String> {
     found
 }
 
-/// Looks at the machine's processes until the workload ends.
+/// Scans the host's processes until the workload stops, and records their lifetimes.
 pub(super) async fn scan_processes(worker: &mut Worker) {
     let mut lives: BTreeMap<(i32, u64), ProcessLifetime> = BTreeMap::new();
     loop {
@@ -87,7 +87,7 @@ pub(super) async fn scan_processes(worker: &mut Worker) {
                     from_ms: worker.recorder().elapsed_ms(),
                     until_ms: begun,
                 });
-            // It lived when the look began, or was not there yet.
+            // Use the start of the scan as a conservative bound: the process was either alive then or started later.
             life.until_ms = life.until_ms.max(begun);
         }
         if !worker.sleep_unless_stopped(SCAN_INTERVAL).await {
@@ -102,7 +102,7 @@ pub(super) async fn scan_processes(worker: &mut Worker) {
     }
 }
 
-/// Asks which pods there are; who was and is no more is gone.
+/// Polls the pod list and records pods that have disappeared as deleted.
 async fn record_deletions(worker: &mut Worker) {
     let path = format!("/api/v1/namespaces/{}/pods", worker.namespace);
     let mut known: Vec<String> = Vec::new();

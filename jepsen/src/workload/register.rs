@@ -1,4 +1,4 @@
-//! Registers that are read, written and swapped: linearizable, key by key.
+//! Register workloads: reads, writes and compare-and-swap, checked for linearizability per key.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -15,18 +15,18 @@ use super::{Verdict, Worker, Workload, summarize};
 use crate::api::Client;
 use crate::history::{Event, operations};
 
-/// Registers at a time, and how long they are used: no key's history grows long.
+/// Number of registers in use at a time. They are replaced every `ERA_MS`, which keeps each key's history short.
 const KEYS: u64 = 3;
 const ERA_MS: u64 = 5_000;
-/// More than a round has.
+/// Number of register sets, more than a round uses.
 const ERAS: u64 = 60;
 
 pub struct Register {
-    /// Compares and swaps instead of writing.
+    /// True to use compare-and-swap instead of unconditional writes.
     pub swaps: bool,
 }
 
-/// Every value is written once at most, so that an answer names its write.
+/// Source of unique values, so that each read identifies the write that it observed.
 static NEXT: AtomicU64 = AtomicU64::new(1);
 
 fn name(era: u64, key: u64) -> String {
@@ -59,7 +59,7 @@ impl Workload for Register {
     }
 
     async fn work(&self, mut worker: Worker) {
-        // What this client read last, to swap from.
+        // The key and value that this client saw last, used as the expected value of a swap.
         let mut last = (String::new(), 0);
         while worker.pause_between_operations().await {
             let era = worker.recorder().elapsed_ms() / ERA_MS;
@@ -73,7 +73,7 @@ impl Workload for Register {
                         process.ok("read", &key, value.into());
                         last = (key, value);
                     }
-                    // A read changes nothing, so that it failed is all there is to know.
+                    // A read has no side effects, so any error counts as a definite failure.
                     Err(cause) => process.fail("read", &key, Value::Null, cause),
                 }
                 continue;

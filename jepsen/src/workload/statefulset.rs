@@ -1,5 +1,5 @@
-//! A StatefulSet that is scaled, rolled out and whose pods are deleted while nodes are lost or cut off: no name lives twice,
-//! counted by the processes themselves, and in the end every pod is back.
+//! StatefulSet workload. Scales and rolls out a StatefulSet and deletes its pods while nodes fail or are partitioned.
+//! Checks, from the container processes, that at most one pod runs per name, and that all pods recover.
 
 use std::time::{Duration, Instant};
 
@@ -18,10 +18,10 @@ use crate::history::{Event, operations};
 
 const NAME: &str = "db";
 const REPLICAS: u64 = 3;
-/// Between changes of the set.
+/// Interval between updates of the StatefulSet.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(3);
-/// After the fault is healed all pods are back within this: a node that was away is heard of again, and its pods are ended
-/// and made again one after the other.
+/// Time within which all pods must be ready after the fault is healed. It covers the node reconnecting and its pods
+/// being terminated and recreated one at a time.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -44,7 +44,7 @@ async fn patch(worker: &mut Worker, patch: &Value) -> Result<(), String> {
     }
 }
 
-/// Scales the set, rolls out new templates, and deletes pods.
+/// Scales the StatefulSet, rolls out new templates and deletes pods.
 async fn change(worker: &mut Worker) {
     let mut number = 0;
     while worker.sleep_unless_stopped(UPDATE_INTERVAL).await {
@@ -138,7 +138,7 @@ impl Workload for StatefulSet {
         }
     }
 
-    /// Waits until all pods are there again.
+    /// Waits until all pods are ready again.
     async fn finish(&self, mut worker: Worker) {
         if !worker.is_local {
             return;
@@ -148,7 +148,7 @@ impl Workload for StatefulSet {
         let mut last = "no server responded".to_owned();
         worker.process.invoke("return", "", Value::Null);
         while Instant::now() < end {
-            // Asked for each time: the last answer may have been lost.
+            // Repeat the patch on every attempt, because the previous one may have been lost.
             let scaled = patch(&mut worker, &json!({"spec": {"replicas": REPLICAS}})).await;
             if let (Ok(()), Ok(response)) = (scaled, worker.client.get(&path).await) {
                 let (status, metadata) = (&response.body["status"], &response.body["metadata"]);
@@ -179,7 +179,7 @@ impl Workload for StatefulSet {
         if found.is_empty() {
             return Verdict::Unknown("none of the workload's pods ran on this host".into());
         }
-        // By their names here: whatever the API says, each has one life at a time.
+        // Lifetimes are keyed by pod name here: at most one may be active per name, regardless of what the API reports.
         if let Err(violation) = pod_lifetime::check(&found, &[]) {
             return Verdict::Invalid(violation.to_string());
         }

@@ -1,5 +1,5 @@
-//! Watches that break off, go on at other servers, and begin anew with a list where what they missed is compacted: each is
-//! told of every write once, in order.
+//! Watch workload. Watches disconnect, resume on other servers, and relist after compaction. Each watcher must receive
+//! every write exactly once and in order.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -21,23 +21,23 @@ use crate::history::{Event, operations};
 
 const WRITERS: usize = 2;
 const KEYS: u64 = 8;
-/// All keys of the writers begin so; a cluster may put objects of its own into a namespace.
+/// Name prefix of the writers' objects. It distinguishes them from objects that the cluster adds to the namespace.
 const PREFIX: &str = "written-";
-/// How long a watch stays with a server.
+/// Duration of one watch connection.
 const SESSION_MS: std::ops::Range<u64> = 500..6_000;
-/// One watch in so many sleeps before it goes on, longer than a cluster of ours keeps its history.
+/// One in this many reconnects first sleeps for longer than the test cluster's history retention.
 const SLEEPS_ONE_IN: u32 = 8;
 const SLEEP: Duration = Duration::from_secs(12);
-/// For the last writes to arrive, when all faults are healed.
+/// Time allowed for the last writes to reach the watchers after all faults are healed.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
-/// Of a write whose outcome is not known yet.
+/// Retry interval for a write whose outcome is still unknown.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
-/// Two minutes: faults are healed long before.
+/// Two minutes of attempts, much longer than any fault lasts.
 const MAX_ATTEMPTS: usize = 1_200;
 
 #[derive(Default)]
 pub struct Watch {
-    /// Writers that have ended.
+    /// Number of writers that have finished.
     ended: AtomicUsize,
     newest: AtomicU64,
 }
@@ -110,8 +110,8 @@ impl Watch {
     }
 }
 
-/// Writes until it is known at which revision the value was written. Only this client writes the key, and each try is
-/// bound to what was there before: at most one of them is carried out.
+/// Retries a write until its revision is known. Only this client writes the key, and each attempt is conditional on the
+/// previous version, so at most one attempt takes effect.
 async fn write_until_confirmed(
     worker: &mut Worker,
     key: &str,
@@ -147,14 +147,14 @@ fn number(text: &Value) -> Option<u64> {
     text.as_str()?.parse().ok()
 }
 
-/// Name and value of an object that a writer wrote.
+/// Returns the name and value of an object if a writer created it.
 fn written(object: &Value) -> Option<(String, u64)> {
     let name = object["metadata"]["name"].as_str()?;
     let value = number(&object["data"]["value"])?;
     name.starts_with(PREFIX).then(|| (name.to_owned(), value))
 }
 
-/// One connection's worth of a watch; changes the view as it is told.
+/// Runs a watch over one connection and applies its events to `view`.
 async fn session(
     client: &mut Client,
     namespace: &str,
@@ -308,7 +308,7 @@ impl Workload for Watch {
                     _ => {}
                 }
             }
-            // Sessions that were never begun say nothing.
+            // Ignore sessions that never connected.
             watcher
                 .sessions
                 .retain(|session| session.after > 0 || session.listed.is_some());
@@ -317,7 +317,7 @@ impl Workload for Watch {
         let mut expired = 0;
         let mut received = 0;
         for watcher in &watchers {
-            // When the cluster compacted is its own affair: any refusal may be right.
+            // The compaction revision is unknown, so any 410 response is accepted.
             if let Err(violation) = watch::check(watcher, &writes, u64::MAX) {
                 return Verdict::Invalid(violation.to_string());
             }

@@ -1,7 +1,8 @@
-//! Files that are there whole or not at all, whenever the power goes: the one way in which servers, nodes and commands write what
-//! they read again.
+//! Atomic file replacement that is safe against power loss. Servers, nodes and commands write all their state files
+//! through it.
 //!
-//! A file is written beside its place and renamed. Its owner alone can read it, since most hold keys, or what Secrets said.
+//! The content is written to a temporary file in the same directory, which is then renamed. Files have mode 0600,
+//! because most contain keys or Secret data.
 
 #![forbid(unsafe_code)]
 
@@ -15,15 +16,15 @@ use std::path::{Path, PathBuf};
 
 pub use servers::{KnownServers, ServersFile};
 
-/// Of the file on its way; after a power cut one may be left.
+/// Suffix of the temporary file. One may be left behind after a power loss.
 pub const TEMP_SUFFIX: &str = ".new";
 
-/// Replaces a file. It is on the disk when this returns.
+/// Atomically replaces a file. The content is durable when this returns.
 pub fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
     replace_with(path, |file| file.write_all(bytes))
 }
 
-/// The same for what is written little by little; answers what `write` does.
+/// Like [`replace`], but `write` streams the content. Returns the result of `write`.
 pub fn replace_with<T>(
     path: &Path,
     write: impl FnOnce(&mut dyn Write) -> io::Result<T>,
@@ -35,8 +36,8 @@ pub fn replace_with<T>(
     Ok(written)
 }
 
-/// Replaces a file whose loss costs little, without waiting for the disk: readers find the old or the new content, and after a
-/// power cut perhaps an empty file.
+/// Atomically replaces a file without fsync, for data that is cheap to lose. Readers see the old or the new content,
+/// but a power loss may leave an empty file.
 pub fn replace_unsynced(path: &Path, bytes: &[u8]) -> io::Result<()> {
     write_and_rename(path, |file| file.write_all(bytes), false)
 }
@@ -61,7 +62,7 @@ fn write_and_rename<T>(
         std::fs::rename(&temporary, path)?;
         Ok(written)
     };
-    // What a full disk has no room for must not stay on it.
+    // Remove the partial file, so that it does not occupy a full disk.
     attempt().inspect_err(|_| drop(std::fs::remove_file(&temporary)))
 }
 

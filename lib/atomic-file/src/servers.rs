@@ -39,7 +39,8 @@ impl KnownServers {
         all
     }
 
-    /// Returns the address to try first. Among members the configured order decides, since operators spread load with it.
+    /// Returns the address to try first. Members are preferred in the configured order, which operators use to spread
+    /// load.
     #[must_use]
     pub fn first<'a>(&'a self, configured: &'a [String]) -> Option<&'a String> {
         let member = configured.iter().find(|it| self.members.contains(it));
@@ -207,7 +208,7 @@ mod tests {
         assert_eq!(known.candidates(&[]), list("lb:1 b:1 c:1"));
         assert_eq!(known.candidates(&configured), list("lb:1 b:1 c:1 a:1"));
         assert_eq!(known.first(&configured).unwrap(), "lb:1");
-        // An address that serves the cluster without being a member's is kept from then on.
+        // An address that serves the cluster but does not belong to a member is kept.
         assert!(known.replace_members(&list("b:1 c:1"), "lb:2"));
         assert_eq!(known.others, list("lb:1 lb:2"));
     }

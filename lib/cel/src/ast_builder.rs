@@ -1,25 +1,25 @@
-//! Makes the parts of a tree, and keeps it within its limits.
+//! Builds syntax tree nodes and enforces the limits on tree size and depth.
 
 use super::Issue;
 use super::expression::{Call, Constant, Expression, Node};
 
-/// Deepest nesting of an expression. Parsing, checking and evaluating go as deep as it does, each on the stack.
+/// Maximum nesting depth of an expression. The parser, type checker and interpreter recurse to this depth.
 pub const MAX_DEPTH: usize = 100;
-/// Most expressions in one, those of macros included. `optMap` writes its target twice, so that a short text could
-/// otherwise become a tree that fills the memory.
+/// Maximum number of nodes in an expression, including macro expansions. `optMap` duplicates its target, so a short
+/// source could otherwise expand to a tree that exhausts memory.
 const MAX_NODES: usize = 100_000;
-/// A short text has a lower limit, so that the cost of many expressions is linear in their total length. Without nested
-/// `optMap`, no macro comes near it.
+/// A short source has a lower node limit, so that the cost of many expressions is linear in their total length. Only
+/// nested `optMap` calls come near the limit.
 const BASE_NODES: usize = 1_000;
 const NODES_PER_BYTE: usize = 8;
-/// Bytes of names and constants that count as one more expression.
+/// Number of bytes in names and constants that count as one additional node.
 const TEXT_BYTES_PER_NODE: usize = 64;
 
 pub const TOO_DEEP: &str = "max recursion depth exceeded: the limit is 100 levels";
 
 pub type Parsed<T = Expression> = Result<T, Issue>;
 
-/// Makes expressions, each with a number of its own.
+/// Creates expression nodes and assigns each a unique ID.
 #[derive(Debug)]
 pub struct AstBuilder {
     next_id: u32,
@@ -81,7 +81,7 @@ impl AstBuilder {
         self.build(at, call(name, Some(Box::new(target)), arguments))
     }
 
-    /// The same tree with numbers of its own.
+    /// Returns a deep copy of an expression with new node IDs.
     pub fn copy(&mut self, of: &Expression) -> Parsed {
         let node = match &of.node {
             Node::Constant(_) | Node::Ident(_) => of.node.clone(),
@@ -141,7 +141,7 @@ impl AstBuilder {
     }
 }
 
-/// Returns the bytes of text that a node holds itself.
+/// Returns the size in bytes of the strings that a node contains, excluding its children.
 fn text_bytes(node: &Node) -> usize {
     match node {
         Node::Constant(Constant::String(text))

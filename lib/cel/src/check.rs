@@ -1,4 +1,4 @@
-//! Finds out the types of an expression, and which functions its calls mean.
+//! CEL type checker: infers the type of each expression and resolves function overloads.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use super::meter::{EvalError, Meter};
 use super::types::{Substitutions, Type};
 use super::value::Value;
 
-/// Names of types, and what `type(x)` calls them.
+/// Type identifiers, each with the type that it denotes in the syntax of `Type::parse`.
 static TYPES: [(&str, &str); 19] = [
     ("bool", "bool"),
     ("bytes", "bytes"),
@@ -35,19 +35,19 @@ static TYPES: [(&str, &str); 19] = [
     ("uint", "uint"),
 ];
 
-/// A step of a JSON patch, which has fields of its own.
+/// Name of the `JSONPatch` type, whose fields are fixed.
 pub const JSON_PATCH_TYPE: &str = "JSONPatch";
 
-/// The name of a type, if it is one.
+/// Returns the static copy of `name` if it is a type identifier.
 pub fn type_name(name: &str) -> Option<&'static str> {
     let found = TYPES.iter().find(|(known, _)| *known == name);
     found.map(|(known, _)| *known)
 }
 
-/// The types of all parts, by the numbers of the expressions.
+/// The type of each subexpression, indexed by expression ID.
 pub type Types = Vec<Type>;
 
-/// Checks an expression in which these names have these types. Its calls are told what they call.
+/// Type-checks an expression against the declared variables, and records the matching overloads in each call node.
 pub fn check(root: &mut Expression, variables: &[(&str, Type)]) -> Result<Types, Vec<Issue>> {
     let mut size = 0;
     root.visit(&mut |part| size = size.max(part.id as usize + 1));
@@ -58,7 +58,7 @@ pub fn check(root: &mut Expression, variables: &[(&str, Type)]) -> Result<Types,
         names: names.collect(),
         types: vec![Type::Dyn; size],
         substitutions: Substitutions::new(size),
-        // What a variable leaves open has the first numbers.
+        // The first type parameter IDs are reserved for the types of the declared variables.
         next_type_param: MAX_TYPE_PARAMS,
         issues: Vec::new(),
     };
@@ -82,7 +82,7 @@ struct Checker {
     names: Vec<(String, Type)>,
     types: Types,
     substitutions: Substitutions,
-    /// The next number for an open type.
+    /// ID of the next type parameter to allocate.
     next_type_param: u32,
     issues: Vec<Issue>,
 }
@@ -98,7 +98,7 @@ impl Checker {
         self.report(at, message)
     }
 
-    /// A type that nothing is known of yet.
+    /// Allocates a new, unbound type parameter.
     fn new_type_param(&mut self) -> Type {
         self.next_type_param += 1;
         Type::Param(self.next_type_param - 1)
@@ -168,7 +168,8 @@ impl Checker {
         found
     }
 
-    /// The type of a name, also of one with dots. Such a one becomes a plain name.
+    /// Returns the type of a simple or qualified identifier, and replaces a qualified one with a single identifier
+    /// node.
     fn check_identifier(&mut self, of: &mut Expression) -> Option<Type> {
         let name = of.qualified()?;
         let variable = self.names.iter().rev().find(|(known, _)| *known == name);
@@ -184,7 +185,8 @@ impl Checker {
         )))
     }
 
-    /// Something that is made of fields. Where that can be done, its name is known as that of a type.
+    /// Checks a message literal. Message literals are only allowed if the root of their type name is declared as a
+    /// type.
     fn message(
         &mut self,
         at: usize,
@@ -215,7 +217,7 @@ impl Checker {
         message_type
     }
 
-    /// What is made for a field is named as the field is.
+    /// Checks that the type name of a nested message literal matches the path of the field that it initializes.
     fn check_nested_type_name(&mut self, of: &Expression, expected: &str) {
         match &of.node {
             Node::Message { name, .. } if name != expected => {
@@ -238,7 +240,8 @@ impl Checker {
         }
     }
 
-    /// What an item is worth that is left out when it is not there.
+    /// Returns the element type that an item of a literal contributes, unwrapping the optional if the item is marked
+    /// with `?`.
     fn unwrap_optional_item(&mut self, at: usize, found: Type, is_optional: bool) -> Type {
         if !is_optional {
             return found;
@@ -253,7 +256,7 @@ impl Checker {
         }
     }
 
-    /// The type that items have in common.
+    /// Returns the common type of the previous items of a literal and the next item.
     fn join(&mut self, at: usize, all: Option<Type>, found: Type) -> Type {
         let Some(all) = all else {
             return found;
@@ -271,7 +274,7 @@ impl Checker {
         self.substitutions.resolve(of, true)
     }
 
-    /// The type of a field of something.
+    /// Returns the type of a field selection.
     fn field(&mut self, at: usize, within: &Type, name: &str, is_optional: bool) -> Type {
         let within = self.substitutions.resolve(within, false);
         let (target, optional) = within.unwrapped();
@@ -314,7 +317,7 @@ impl Checker {
         let mut arg_types: Vec<Type> = Vec::new();
         for argument in &mut call.arguments {
             arg_types.push(match &mut argument.node {
-                // The one list whose items may be of several types.
+                // The argument of `format` is the only list literal that may be heterogeneous.
                 Node::List(items) if call.name == "format" => {
                     for (item, _) in items {
                         self.check(item);
@@ -326,7 +329,7 @@ impl Checker {
             });
         }
         if let Some(target) = &mut call.target {
-            // `ip.isCanonical(x)` is one name, and no function of `ip`.
+            // `ip.isCanonical(x)` is a namespaced function, not a method call on `ip`.
             let name = target
                 .qualified()
                 .map(|prefix| format!("{prefix}.{}", call.name));
@@ -354,7 +357,7 @@ impl Checker {
         found
     }
 
-    /// Finds the overloads that take these types.
+    /// Selects the overloads that accept the argument types, and returns the result type.
     fn resolve_overloads(
         &mut self,
         at: usize,
@@ -405,7 +408,8 @@ impl Checker {
         self.report(at, message)
     }
 
-    /// Looks at what is written in the expression itself: patterns, times, numbers and templates that cannot be read are told now.
+    /// Validates constant arguments, so that invalid regular expressions, timestamps, durations, numbers and format
+    /// strings are compile errors.
     fn validate_constant_arguments(&mut self, call: &mut Call) {
         let texts: Vec<(usize, Option<String>)> = call
             .target

@@ -1,4 +1,5 @@
-//! Lists and maps: those of the data, which are read as they are asked for, and those that an expression makes.
+//! CEL lists and maps. They either wrap input JSON, which is converted lazily, or contain values that an expression
+//! constructed.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -29,7 +30,7 @@ pub enum Map<'a> {
     Owned(Rc<Entries<'a>>),
 }
 
-/// Keys and values by what makes keys equal.
+/// Key-value pairs of a map, indexed by the normalized key that defines key equality.
 pub type Entries<'a> = BTreeMap<Key<'a>, (Value<'a>, Value<'a>)>;
 
 impl<'a> List<'a> {
@@ -40,7 +41,7 @@ impl<'a> List<'a> {
         }
     }
 
-    /// One of which no schema says anything.
+    /// Wraps a JSON array that has no schema.
     pub fn untyped(items: &'a [Json]) -> List<'a> {
         List::from_json(items, &ANY, &ATOMIC)
     }
@@ -73,7 +74,7 @@ impl<'a> List<'a> {
         }
     }
 
-    /// All items in order.
+    /// Returns all items in order.
     pub fn all(&self) -> Result<Vec<Value<'a>>, EvalError> {
         match &self.items {
             Items::Borrowed(items, shape) => {
@@ -87,7 +88,7 @@ impl<'a> List<'a> {
         }
     }
 
-    /// The items as a vector that can be added to: without a copy where nobody else holds the list.
+    /// Converts the list into a vector, without copying if the list is not shared.
     fn into_items(self) -> Result<Vec<Value<'a>>, EvalError> {
         match self.items {
             Items::Owned(items) => Ok(Rc::unwrap_or_clone(items)),
@@ -108,7 +109,7 @@ impl<'a> List<'a> {
         Ok(None)
     }
 
-    /// What tells an item apart, where order does not matter.
+    /// Returns the identity of an item in a list of type `set` or `map`, in which order does not matter.
     fn identity(
         merge: &ListSemantics,
         item: &Value<'a>,
@@ -155,7 +156,7 @@ impl<'a> List<'a> {
         Ok(true)
     }
 
-    /// Both together: one behind the other, or merged where the left one's items are told apart.
+    /// Concatenates two lists, or merges them by item identity if the left one has list type `set` or `map`.
     pub fn add(self, other: List<'a>, meter: &Meter) -> Result<List<'a>, EvalError> {
         let merge = self.merge;
         let is_unique = matches!(&self.items, Items::Owned(items) if Rc::strong_count(items) == 1);
@@ -194,7 +195,7 @@ impl<'a> Map<'a> {
         }
     }
 
-    /// The value for a key. A field with null is as good as none.
+    /// Returns the value for a key. An object field that is null counts as absent.
     pub fn find(&self, key: &Value<'a>) -> Result<Option<Value<'a>>, EvalError> {
         match self {
             Map::Borrowed(map, shape) => {
@@ -221,7 +222,8 @@ impl<'a> Map<'a> {
         }
     }
 
-    /// What stands for a key that is missing: of a domain that a device does not know it has nothing, which is no fault.
+    /// Returns the default value for a missing key, if the map has one. In DRA device attributes, an unknown domain
+    /// yields an empty map instead of an error.
     pub fn fallback(&self) -> Option<Value<'a>> {
         let Map::Borrowed(
             _,
@@ -238,7 +240,7 @@ impl<'a> Map<'a> {
             .map(|_| Value::Map(Map::Owned(Rc::default())))
     }
 
-    /// All keys that an expression may see.
+    /// Returns all keys that are visible to an expression.
     pub fn keys(&self) -> Vec<Value<'a>> {
         match self {
             Map::Borrowed(map, shape) => {
@@ -270,7 +272,7 @@ impl<'a> Map<'a> {
                 return Ok(false);
             }
         }
-        // Fields that the schema keeps without knowing them count as they are.
+        // Unknown fields that the schema preserves are compared as raw JSON.
         if let (Map::Borrowed(left, shape), Map::Borrowed(right, _)) = (self, other)
             && let ShapeKind::Object(fields) = &shape.kind
         {

@@ -1,4 +1,4 @@
-//! Data of which nothing is known before it is there.
+//! Conversion between CEL values and dynamically typed data that has no schema.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -9,7 +9,7 @@ use super::collection::Map;
 use super::value::{CelString, Key, Value};
 
 impl<'a> Value<'a> {
-    /// JSON as it is: each value is of the type that it is written as.
+    /// Converts JSON without a schema: each value gets the CEL type that corresponds to its JSON type.
     pub fn from_untyped_json(json: &'a Json) -> Value<'a> {
         match json {
             Json::Null => Value::Null,
@@ -31,7 +31,7 @@ impl<'a> Value<'a> {
         }
     }
 
-    /// The text that it is.
+    /// Returns the string if the value is one.
     pub fn as_text(&self) -> Option<&str> {
         match self {
             Value::String(text) => Some(&**text),
@@ -39,7 +39,7 @@ impl<'a> Value<'a> {
         }
     }
 
-    /// The texts that it holds: itself, those of a list, or none. `None` for anything else.
+    /// Returns the strings in a string, a list of strings or null (no strings). Returns `None` for any other value.
     pub fn to_strings(&self) -> Option<Vec<String>> {
         match self {
             Value::Null => Some(Vec::new()),

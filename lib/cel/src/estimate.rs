@@ -1,6 +1,6 @@
-//! The most that an expression can cost, from how large its data can become.
+//! Static cost estimation: the worst-case cost of an expression, given the size limits in the schema.
 //!
-//! Definitions are refused for what is found here, so the numbers are those that Kubernetes finds.
+//! CRDs are rejected based on this estimate, so it must equal the one that Kubernetes computes.
 
 mod call;
 mod size;
@@ -32,7 +32,7 @@ impl EntrySize {
     }
 }
 
-/// What is known of a name within a loop.
+/// Size information for a comprehension variable.
 #[derive(Clone, Debug)]
 struct Local {
     name: String,
@@ -41,10 +41,10 @@ struct Local {
     entry: Option<EntrySize>,
 }
 
-/// What was found out of an expression.
+/// Size information computed for one expression node.
 #[derive(Clone, Debug, Default)]
 struct NodeSizes {
-    /// The data that it names.
+    /// Schema of the input data that the node refers to.
     shape: Option<Arc<Shape>>,
     size: Option<Range>,
     entry: Option<EntrySize>,
@@ -52,13 +52,13 @@ struct NodeSizes {
 
 struct CostEstimator<'a> {
     types: &'a Types,
-    /// The data that `self` names.
+    /// Schema of `self`.
     root: Arc<Shape>,
     locals: Vec<Local>,
     nodes: Vec<NodeSizes>,
 }
 
-/// Fewest and most costs of an expression over data of this shape.
+/// Returns the minimum and maximum cost of an expression over data with the given schema.
 pub fn cost(root: &Expression, types: &Types, shape: &Arc<Shape>) -> Range {
     let mut estimate = CostEstimator {
         types,
@@ -95,7 +95,7 @@ impl CostEstimator<'_> {
             Node::Ident(_) => {
                 let shape = match self.local(of) {
                     Some(local) => local.shape.clone(),
-                    // Both variables that rules have are of this shape; other names are types.
+                    // Both `self` and `oldSelf` have the root schema. All other identifiers are type names.
                     None => Some(self.root.clone()),
                 };
                 self.node_mut(of).shape = shape;
@@ -110,7 +110,7 @@ impl CostEstimator<'_> {
                 of: within, name, ..
             } => {
                 let cost = self.cost(within);
-                // A key of a map is no path to its values for Kubernetes, which then knows no size.
+                // Kubernetes does not follow a map key to the schema of the values, so their size is unknown.
                 let within_shape = self.node(within).shape.as_deref();
                 let field = within_shape.and_then(|shape| shape.field(name));
                 let shape = field.map(|field| field.shape.clone());
@@ -161,7 +161,7 @@ impl CostEstimator<'_> {
         }
     }
 
-    /// A name for what an expression gives.
+    /// Declares a local variable with the size information of the expression `of`.
     fn push_local(&mut self, name: &str, of: &Expression) {
         let size = self.known_size(of);
         let known = self.node(of);
@@ -208,7 +208,7 @@ impl CostEstimator<'_> {
         cost.plus(count.times(each))
     }
 
-    /// Names what a loop goes over.
+    /// Declares the iteration variables of a comprehension.
     fn push_iteration_variables(&mut self, fold: &Comprehension) {
         let entry = self.entry(&fold.range);
         let of_list = match entry {
@@ -220,7 +220,7 @@ impl CostEstimator<'_> {
             match &shape.kind {
                 ShapeKind::List(items, _) => values = Some(items.clone()),
                 ShapeKind::Map(inner) => {
-                    // Kubernetes knows no length of keys, and takes them for empty.
+                    // Kubernetes has no length limit for map keys and treats them as empty.
                     let key = Shape {
                         max_elements: 0,
                         ..Shape::of(ShapeKind::String)
@@ -255,13 +255,13 @@ impl CostEstimator<'_> {
         }
     }
 
-    /// Sizes of the items of a list or the entries of a map.
+    /// Returns the sizes of the items of a list or the entries of a map.
     fn entry(&self, of: &Expression) -> Option<EntrySize> {
         let known = self.node(of).entry;
         known.or_else(|| self.local(of)?.entry)
     }
 
-    /// The size of a value, as far as anything is known of it.
+    /// Returns the size of a value, or `None` if it is unknown.
     fn known_size(&self, of: &Expression) -> Option<Range> {
         let known = self.node(of);
         if let Some(size) = known.size {

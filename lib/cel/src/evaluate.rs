@@ -1,4 +1,4 @@
-//! Evaluates an expression that was checked before.
+//! CEL interpreter: evaluates a type-checked expression.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -10,7 +10,8 @@ use super::meter::{EvalError, Meter};
 use super::runtime_cost;
 use super::value::{CelString, EvalResult, Key, Value};
 
-/// What names mean at one place, the innermost last. The sum of a loop can be a fault, which a later item may undo.
+/// State of one evaluation, with the variables in scope (innermost last). A comprehension's accumulator can contain an
+/// error, which a later iteration may override.
 pub struct Evaluation<'a, 'm> {
     names: Vec<(&'a str, EvalResult<'a>)>,
     meter: &'m Meter,
@@ -104,7 +105,7 @@ impl<'a, 'm> Evaluation<'a, 'm> {
             values.push(self.run(target)?);
         }
         for (index, argument) in arguments.iter().enumerate() {
-            // What a loop collects is handed over, so that it can grow without being copied.
+            // Move the accumulator out of its variable, so that it can grow without being copied.
             let grows = index == 0 && matches!(call.name.as_str(), "_+_" | "cel.@mapInsert");
             values.push(match &argument.node {
                 Node::Ident(name) if grows && name == ACCUMULATOR => self.take_accumulator()?,
@@ -124,7 +125,7 @@ impl<'a, 'm> Evaluation<'a, 'm> {
         Ok(result)
     }
 
-    /// The sum of the innermost loop, which gets a new one after this step.
+    /// Takes the accumulator of the innermost comprehension. The result of the current step replaces it.
     fn take_accumulator(&mut self) -> EvalResult<'a> {
         self.meter.charge(1)?;
         match self
@@ -138,7 +139,7 @@ impl<'a, 'm> Evaluation<'a, 'm> {
         }
     }
 
-    /// Either operand can settle the result, whatever is wrong with the other.
+    /// Evaluates `&&` or `||`. Either operand can determine the result, even if the other one is an error.
     fn logic(
         &mut self,
         call: &Call,
@@ -196,7 +197,7 @@ impl<'a, 'm> Evaluation<'a, 'm> {
         Ok(Value::Map(Map::Owned(Rc::new(fields_by_key))))
     }
 
-    /// A part of an object as a map of its fields.
+    /// Evaluates a message literal to a map of its fields.
     fn message(&mut self, fields: &'a [(String, Expression, bool)]) -> EvalResult<'a> {
         self.meter.charge(runtime_cost::OBJECT_CREATE_COST)?;
         let mut fields_by_key = BTreeMap::new();
@@ -272,7 +273,7 @@ impl<'a, 'm> Evaluation<'a, 'm> {
     }
 }
 
-/// What an entry gets, where optionals without a value may leave it out.
+/// Returns the value of a literal's entry, or `None` if the entry is marked with `?` and its optional is empty.
 fn entry_value(value: Value<'_>, is_optional: bool) -> Option<Value<'_>> {
     match (value, is_optional) {
         (Value::Optional(value), true) => value.map(Rc::unwrap_or_clone),

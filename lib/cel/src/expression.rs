@@ -1,14 +1,14 @@
-//! What an expression says, as a tree.
+//! Abstract syntax tree of a CEL expression.
 
 use super::functions::Overload;
 
 #[derive(Clone, Debug)]
 pub struct Expression {
-    /// Tells it apart within its program.
+    /// Unique within the program.
     pub id: u32,
-    /// Where it stands: characters before it.
+    /// Character offset in the source.
     pub offset: usize,
-    /// Levels of the tree from here on.
+    /// Height of the subtree rooted at this node.
     pub depth: usize,
     pub node: Node,
 }
@@ -17,18 +17,18 @@ pub struct Expression {
 pub enum Node {
     Constant(Constant),
     Ident(String),
-    /// `of.name`, or `has(of.name)`.
+    /// Field selection `of.name`, or the presence test `has(of.name)`.
     Field {
         of: Box<Expression>,
         name: String,
         test_only: bool,
     },
     Call(Call),
-    /// Each item, and whether it is left out when it is an optional without a value.
+    /// List literal. The flag marks an optional item (`?item`), which is omitted if it has no value.
     List(Vec<(Expression, bool)>),
-    /// Each key and value, and the same of the value.
+    /// Map literal. The flag marks an optional entry (`?key: value`), which is omitted if it has no value.
     Map(Vec<(Expression, Expression, bool)>),
-    /// `name{field: value}`, each value with whether it is left out when it is an optional without one.
+    /// Message literal `name{field: value}`. The flag marks an optional field, which is omitted if it has no value.
     Message {
         name: String,
         fields: Vec<(String, Expression, bool)>,
@@ -52,19 +52,20 @@ pub struct Call {
     pub name: String,
     pub target: Option<Box<Expression>>,
     pub arguments: Vec<Expression>,
-    /// The functions that the types allow. The check fills it in.
+    /// Overloads that match the argument types. Set by the type checker.
     pub overloads: Vec<&'static Overload>,
-    /// The pattern to match, compiled and with its cost, where the data has no part in it.
+    /// The compiled regular expression and its cost, if the pattern is a constant.
     pub pattern: Option<(regex::Regex, trireme_re2::Cost)>,
 }
 
-/// A loop: `sum` starts as `first` and becomes `step` for every item while `goes_on` holds; then the loop is `result`.
+/// A comprehension: `accu_var` starts as `accu_init` and is set to `step` for each item while `condition` is true. The
+/// comprehension then evaluates to `result`.
 #[derive(Clone, Debug)]
 pub struct Comprehension {
     pub range: Expression,
-    /// The item, or the key of a map; with a second name the index or key.
+    /// Name of the first iteration variable: the list item or map key, or the list index if there are two variables.
     pub iter_var: String,
-    /// The item or the value of a map.
+    /// Name of the second iteration variable: the list item or map value.
     pub iter_var2: Option<String>,
     pub accu_var: String,
     pub accu_init: Expression,
@@ -74,7 +75,7 @@ pub struct Comprehension {
 }
 
 impl Comprehension {
-    /// A name for a value, written as a loop over nothing.
+    /// Returns true if this is a variable binding, which is encoded as a comprehension over an empty list.
     pub fn is_binding(&self) -> bool {
         matches!(&self.range.node, Node::List(items) if items.is_empty())
             && matches!(self.condition.node, Node::Constant(Constant::Bool(false)))
@@ -82,11 +83,11 @@ impl Comprehension {
     }
 }
 
-/// The name of what a loop collects. No expression can write it.
+/// Name of the accumulator variable. It is not a valid identifier, so expressions cannot refer to it.
 pub const ACCUMULATOR: &str = "@result";
 
 impl Expression {
-    /// `a.b.c` as one name, where it is nothing else.
+    /// Returns `a.b.c` as a qualified name if the expression consists only of an identifier and field selections.
     pub fn qualified(&self) -> Option<String> {
         match &self.node {
             Node::Ident(name) => Some(name.clone()),
@@ -99,7 +100,7 @@ impl Expression {
         }
     }
 
-    /// Calls `see` with this and everything within.
+    /// Calls `visitor` for this expression and all its subexpressions.
     pub fn visit<'a>(&'a self, visitor: &mut dyn FnMut(&'a Expression)) {
         visitor(self);
         for part in self.node.children() {
@@ -109,7 +110,7 @@ impl Expression {
 }
 
 impl Node {
-    /// The expressions right below.
+    /// Returns the direct subexpressions.
     pub fn children(&self) -> Vec<&Expression> {
         match self {
             Node::Constant(_) | Node::Ident(_) => Vec::new(),

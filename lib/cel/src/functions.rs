@@ -1,24 +1,24 @@
-//! The functions and operators that expressions may call, with the types they take.
+//! Declarations of the CEL functions and operators, with their overloads.
 
 use std::sync::LazyLock;
 
 use super::library::{self, Operation};
 use super::types::Type;
 
-/// One way to call a function.
+/// One signature of a function.
 #[derive(Debug)]
 pub struct Overload {
     pub name: &'static str,
-    /// Called as `target.name(...)`; the target is the first of the arguments.
+    /// True if called as `target.name(...)`. The target is then the first argument.
     pub member: bool,
     pub arguments: Vec<Type>,
     pub result: Type,
     pub run: Operation,
 }
 
-/// A line for each: names, the target's type or `-`, the arguments' types, the result's.
+/// One line per signature: function names, target type (`-` for a global function), argument types, result type.
 ///
-/// One capital letter is any type. `C` stands for every type with an order, `S` for every one that can be summed.
+/// A single capital letter is a type parameter. `C` expands to every ordered type, and `S` to every summable type.
 const SIGNATURES: &str = "
 _?_:_ - bool A A A
 _&&_,_||_ - bool bool bool
@@ -219,9 +219,9 @@ static ORDERED: [Type; 8] = [
     Type::Bytes,
 ];
 
-/// Open types that a signature can have: one for each letter.
+/// Number of type parameters that a signature can have: one per letter.
 pub const MAX_TYPE_PARAMS: u32 = 26;
-/// The letters `C` and `S` as open types.
+/// Type parameter IDs of the letters `C` and `S`.
 const ORDERED_PARAM: u32 = 2;
 const SUMMABLE_PARAM: u32 = 18;
 
@@ -253,12 +253,12 @@ static FUNCTIONS: LazyLock<Vec<Overload>> = LazyLock::new(|| {
             }
         }
     }
-    // Stable, so that the overloads of a name keep their order.
+    // The sort is stable, so the overloads of a function keep their order.
     all.sort_by_key(|overload| overload.name);
     all
 });
 
-/// A signature for each of the types that its letters stand for.
+/// Expands `C` or `S` in a signature into one signature per concrete type.
 fn expand_signature(arguments: &[Type], result: &Type) -> Vec<(Vec<Type>, Type)> {
     let uses = |letter: u32| {
         let mut all = arguments.iter().chain([result]);
@@ -289,7 +289,7 @@ fn expand_signature(arguments: &[Type], result: &Type) -> Vec<(Vec<Type>, Type)>
         .collect()
 }
 
-/// All ways to call a function; none if there is no such function.
+/// Returns all overloads of a function, or an empty slice if it does not exist.
 pub fn overloads_of(name: &str) -> &'static [Overload] {
     let all: &'static [Overload] = &FUNCTIONS;
     let start = all.partition_point(|overload| overload.name < name);

@@ -1,16 +1,16 @@
 //! The Common Expression Language (CEL) with the Kubernetes extension libraries. It evaluates CRD validation rules,
 //! admission policies, webhook match conditions, OIDC claim mappings and DRA device selectors.
 //!
-//! Inputs: the source of an expression and the [`Shape`] (schema) of its data, then the values of its variables. Outputs: a
-//! [`Program`] or a [`CompileError`], then a [`Value`] or a [`EvalError`] for each evaluation.
+//! Inputs: the source of an expression and the [`Shape`] (schema) of its data, then the values of its variables.
+//! Outputs: a [`Program`] or a [`CompileError`], then a [`Value`] or an [`EvalError`] for each evaluation.
 //!
-//! Compilation tokenizes the source (`token`), parses it (`parse`), expands macros into comprehensions (`macros`), checks
-//! types (`check`) and estimates the worst-case cost (`estimate`). `evaluate` runs the syntax tree and charges
+//! Compilation tokenizes the source (`token`), parses it (`parse`), expands macros into comprehensions (`macros`),
+//! checks types (`check`) and estimates the worst-case cost (`estimate`). `evaluate` runs the syntax tree and charges
 //! `runtime_cost` to a [`Meter`]. `functions` declares all functions, and `library` implements them.
 //!
-//! Invariants: an evaluation stops when it exceeds the budget of its [`Meter`]. Estimated and runtime costs are those of
-//! Kubernetes, so a CRD is accepted here exactly if Kubernetes accepts it. The crate does no I/O and reads no clock; the
-//! caller supplies authorization decisions through [`CelAuthorizer`].
+//! Invariants: an evaluation stops when it exceeds the budget of its [`Meter`]. Estimated and runtime costs are those
+//! of Kubernetes, so a CRD is accepted here exactly if Kubernetes accepts it. The crate does no I/O and reads no clock;
+//! the caller supplies authorization decisions through [`CelAuthorizer`].
 //!
 //! Non-goals: protobuf message types, and the variables and cost limits of each feature, which `trireme-model` defines.
 
@@ -44,10 +44,10 @@ pub use shape::{ANY, Field, ListSemantics, Shape, ShapeKind, escape};
 pub use types::Type;
 pub use value::{EvalResult, Value};
 
-/// What is wrong with an expression.
+/// A parse or type error in an expression.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Issue {
-    /// Characters before it.
+    /// Character offset in the source.
     offset: usize,
     message: String,
 }
@@ -66,7 +66,7 @@ impl Issue {
 #[error("{0}")]
 pub struct CompileError(String);
 
-/// An expression that can be evaluated.
+/// A compiled, type-checked expression.
 #[derive(Debug)]
 pub struct Program {
     root: Expression,
@@ -75,8 +75,8 @@ pub struct Program {
 }
 
 impl Program {
-    /// Reads an expression about data of this shape, in which these variables are known. The error says what is wrong, with
-    /// the lines that it is in.
+    /// Compiles an expression over data with the given schema and declared variables. The error lists each issue with
+    /// its source line.
     pub fn compile(
         text: &str,
         shape: &Arc<Shape>,
@@ -97,12 +97,12 @@ impl Program {
         &self.result
     }
 
-    /// The most it can cost.
+    /// Returns the estimated worst-case cost.
     pub fn max_cost(&self) -> u64 {
         self.max_cost
     }
 
-    /// Whether a name is in it.
+    /// Returns true if the expression refers to the identifier `name`.
     pub fn mentions(&self, name: &str) -> bool {
         let mut found = false;
         self.root.visit(&mut |part| {
@@ -111,7 +111,7 @@ impl Program {
         found
     }
 
-    /// Whether a field of a variable is read.
+    /// Returns true if the expression selects `field` of `variable`.
     pub fn reads(&self, variable: &str, field: &str) -> bool {
         let is_variable =
             |of: &Expression| matches!(&of.node, Node::Ident(name) if name == variable);
@@ -142,7 +142,7 @@ impl Program {
         self.evaluate_with(bindings.collect(), meter)
     }
 
-    /// As [`Program::evaluate`], where a variable can be a fault: it matters when it is asked for.
+    /// Evaluates the program with variables that may be errors. Such an error only surfaces if the variable is read.
     pub fn evaluate_with<'a>(
         &'a self,
         variables: Vec<(&'a str, EvalResult<'a>)>,
@@ -175,13 +175,13 @@ pub fn regex_cost(text: &str) -> u64 {
     cost
 }
 
-/// Most problems of one expression that are told.
+/// Maximum number of issues reported for one expression.
 const MAX_REPORTED_ISSUES: usize = 100;
 
 /// Each problem quotes its line, so a long expression reports only as many as fit into this.
 const MAX_QUOTED_BYTES: usize = 128 * 1024;
 
-/// Each problem with its line, and a mark below its place.
+/// Formats each issue with its source line and a caret below its position.
 fn format_issues(text: &str, mut issues: Vec<Issue>) -> String {
     issues.sort_by_key(|issue| issue.offset);
     issues.truncate((MAX_QUOTED_BYTES / text.len().max(1)).clamp(1, MAX_REPORTED_ISSUES));

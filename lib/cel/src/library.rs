@@ -1,4 +1,4 @@
-//! What the functions of the language do.
+//! Implementations of the CEL standard functions and the Kubernetes extension libraries.
 
 mod authorizer;
 mod conversions;
@@ -28,10 +28,10 @@ use super::expression::Call;
 use super::meter::{EvalError, Meter};
 use super::value::{EvalResult, Value};
 
-/// Runs a function. A target is the first of the values.
+/// Implementation of a function. For a member call, the target is the first value.
 pub type Operation = for<'a> fn(&Call, Vec<Value<'a>>, &Meter) -> EvalResult<'a>;
 
-/// No function takes such values.
+/// Returns the `no such overload` error for a call with these argument values.
 pub fn no_such_overload<'a>(call: &Call, values: &[Value<'a>]) -> EvalResult<'a> {
     let types: Vec<&str> = values.iter().map(Value::type_name).collect();
     let types = types.join(", ");
@@ -41,10 +41,10 @@ pub fn no_such_overload<'a>(call: &Call, values: &[Value<'a>]) -> EvalResult<'a>
     )))
 }
 
-/// What a function does; none if there is no such function.
+/// Returns the implementation of a function, or `None` if it does not exist.
 pub fn operation(name: &str) -> Option<Operation> {
     Some(match name {
-        // The evaluation itself knows these: they do not need all their operands.
+        // The interpreter evaluates these itself, because they do not always evaluate all operands.
         "_?_:_" | "_&&_" | "_||_" | "@not_strictly_false" | "or" | "orValue" | "_?._" => {
             handled_by_interpreter
         }
@@ -132,7 +132,7 @@ fn handled_by_interpreter<'a>(call: &Call, values: Vec<Value<'a>>, _: &Meter) ->
     no_such_overload(call, &values)
 }
 
-/// The place of a part in a text, or of an item in a list.
+/// Implements `indexOf` and `lastIndexOf`, which apply to both strings and lists.
 fn index_of<'a>(call: &Call, values: Vec<Value<'a>>, meter: &Meter) -> EvalResult<'a> {
     match values.first() {
         Some(Value::List(_)) => lists::run(call, values, meter),
@@ -140,7 +140,7 @@ fn index_of<'a>(call: &Call, values: Vec<Value<'a>>, meter: &Meter) -> EvalResul
     }
 }
 
-/// The order of two quantities or versions.
+/// Compares two quantities or two semantic versions.
 fn compare<'a>(call: &Call, values: Vec<Value<'a>>, _: &Meter) -> EvalResult<'a> {
     let order = match values.as_slice() {
         [Value::Quantity(one), Value::Quantity(other)] => one.cmp(other),

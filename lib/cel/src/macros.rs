@@ -1,15 +1,15 @@
-//! What looks like a function and is a loop: `all`, `map`, `has` and their like.
+//! CEL macro expansion: rewrites `all`, `map` and similar calls into comprehensions, and `has` into a presence test.
 
 use super::Issue;
 use super::ast_builder::{AstBuilder, Parsed};
 use super::expression::{ACCUMULATOR, Comprehension, Constant, Expression, Node};
 
-/// The name of an item that nobody asks for.
+/// Name of an iteration variable that is never read.
 const UNUSED: &str = "#unused";
-/// What `sortBy` calls the list it sorts.
+/// Name of the variable that holds the input list in the expansion of `sortBy`.
 const SORTED: &str = "@sorted";
 
-/// `name(arguments)`: a call, unless it is a macro.
+/// Builds the global call `name(arguments)`, or expands it if it is a macro.
 pub fn global(
     builder: &mut AstBuilder,
     at: usize,
@@ -43,7 +43,7 @@ pub fn global(
     }
 }
 
-/// `target.name(arguments)`: a call, unless it is a macro.
+/// Builds the member call `target.name(arguments)`, or expands it if it is a macro.
 pub fn member(
     builder: &mut AstBuilder,
     at: usize,
@@ -76,7 +76,7 @@ fn variable(of: &Expression) -> Parsed<String> {
     }
 }
 
-/// A macro that names the items.
+/// Expands a comprehension macro with one iteration variable.
 fn expand_one_variable(
     builder: &mut AstBuilder,
     at: usize,
@@ -98,7 +98,7 @@ fn expand_one_variable(
     comprehension(builder, at, range, item, None, steps)
 }
 
-/// A macro that names indexes or keys, and the items.
+/// Expands a comprehension macro with two iteration variables: the index or key, and the value.
 fn expand_two_variables(
     builder: &mut AstBuilder,
     at: usize,
@@ -124,7 +124,7 @@ fn expand_two_variables(
     comprehension(builder, at, range, key, Some(value), steps)
 }
 
-/// What a loop starts with, the condition to go on, its step and its result.
+/// The initial accumulator, loop condition, loop step and result of a comprehension.
 struct LoopParts {
     accu_init: Expression,
     condition: Expression,
@@ -155,7 +155,7 @@ fn comprehension(
     )
 }
 
-/// The last expression of a macro's body, and the condition before it.
+/// Splits the body of a macro into its optional filter condition and its final expression.
 fn split_body(at: usize, mut body: Vec<Expression>) -> Parsed<(Option<Expression>, Expression)> {
     match body.pop() {
         Some(last) => Ok((body.pop(), last)),
@@ -163,7 +163,7 @@ fn split_body(at: usize, mut body: Vec<Expression>) -> Parsed<(Option<Expression
     }
 }
 
-/// `condition ? step : sum`
+/// Builds `condition ? step : accumulator`, or returns `step` if there is no condition.
 fn only_if(
     builder: &mut AstBuilder,
     at: usize,
@@ -179,7 +179,7 @@ fn only_if(
     }
 }
 
-/// Items into a list.
+/// Builds a loop that collects items into a list.
 fn collect(builder: &mut AstBuilder, at: usize, body: Vec<Expression>) -> Parsed<LoopParts> {
     let (condition, item) = split_body(at, body)?;
     let accumulator = builder.name(at, ACCUMULATOR)?;
@@ -193,7 +193,8 @@ fn collect(builder: &mut AstBuilder, at: usize, body: Vec<Expression>) -> Parsed
     })
 }
 
-/// Entries into a map: either a value for the key, or maps that say both.
+/// Builds a loop that collects entries into a map. The body yields the value for `key`, or a map of entries if there is
+/// no key.
 fn insert(
     builder: &mut AstBuilder,
     at: usize,
@@ -215,7 +216,7 @@ fn insert(
     })
 }
 
-/// Whether all items, any or exactly one satisfy the condition.
+/// Builds the loop of `all`, `exists` or `exists_one`.
 fn quantify(
     builder: &mut AstBuilder,
     at: usize,
@@ -259,7 +260,7 @@ fn quantify(
     }
 }
 
-/// A name for a value within one expression.
+/// Builds an expression that binds `name` to `value` within `within`.
 fn bind(
     builder: &mut AstBuilder,
     at: usize,
@@ -280,7 +281,8 @@ fn bind(
     builder.build(at, Node::Comprehension(Box::new(fold)))
 }
 
-/// `cel.bind(name, value, within)`. `cel` stays in the tree: only expressions that know such a variable have this macro.
+/// Expands `cel.bind(name, value, within)`. The identifier `cel` stays in the tree, so the macro is only available
+/// where that variable is declared.
 fn expand_bind(
     builder: &mut AstBuilder,
     at: usize,
@@ -292,7 +294,7 @@ fn expand_bind(
     bind(builder, at, "cel", cel, bound)
 }
 
-/// What is made of an optional's value, if it has one.
+/// Expands `optMap` and `optFlatMap`, which transform the value of an optional if it has one.
 fn expand_optional_map(
     builder: &mut AstBuilder,
     at: usize,
@@ -317,7 +319,7 @@ fn expand_optional_map(
     builder.call(at, "_?_:_", vec![has_value, mapped, none])
 }
 
-/// Sorts a list by what is made of its items.
+/// Expands `sortBy`, which sorts a list by a key computed from each item.
 fn sort_by(
     builder: &mut AstBuilder,
     at: usize,

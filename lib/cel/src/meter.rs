@@ -1,12 +1,12 @@
-//! What evaluating costs, and the faults that end it.
+//! Evaluation errors, and the meter that enforces the cost, work and memory limits of an evaluation.
 
 use std::cell::Cell;
 
-/// Why there is no value.
+/// An error that prevents an expression from producing a value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum EvalError {
     Error(String),
-    /// It takes more work than an expression may cause.
+    /// The evaluation exceeded its cost, work or memory limit.
     CostLimitExceeded,
 }
 
@@ -16,18 +16,18 @@ impl EvalError {
     }
 }
 
-/// Steps of real work that one evaluation may take: some tenths of a second. The costs that Kubernetes counts do not see
-/// everything, for instance how large two values are that are found to be equal.
+/// Maximum work steps in one evaluation, which take a few tenths of a second. The Kubernetes cost model misses some
+/// work, such as the deep comparison of two large, equal values.
 const MAX_WORK_STEPS: u64 = 10_000_000;
-/// Bytes of text that are as much work as one step.
+/// Number of string bytes that count as one work step.
 pub const BYTES_PER_STEP: usize = 64;
-/// Bytes that the functions of one evaluation may fill. Kubernetes counts the costs of what goes into a function, so that a
-/// cheap `replace` could otherwise make more than there is memory.
+/// Maximum bytes that functions may allocate in one evaluation. Kubernetes charges for the inputs of a function, so a
+/// cheap `replace` could otherwise exhaust memory.
 const MAX_ALLOCATED_BYTES: usize = 64 * 1024 * 1024;
-/// About what an item of a list takes.
+/// Approximate size of a list item in bytes.
 const ITEM_SIZE: usize = 64;
 
-/// Counts what an evaluation costs.
+/// Tracks the cost, work and allocations of an evaluation.
 #[derive(Debug)]
 pub struct Meter {
     cost: Cell<u64>,
@@ -46,12 +46,12 @@ impl Meter {
         }
     }
 
-    /// Costs so far, as Kubernetes counts them.
+    /// Returns the cost so far, in Kubernetes cost units.
     pub fn cost(&self) -> u64 {
         self.cost.get()
     }
 
-    /// Steps of real work so far.
+    /// Returns the number of work steps so far.
     pub fn steps(&self) -> u64 {
         self.work.get()
     }
@@ -71,7 +71,7 @@ impl Meter {
         }
         Ok(())
     }
-    /// Counts bytes that are about to be made.
+    /// Charges for bytes that are about to be allocated.
     pub fn allocate(&self, bytes: usize) -> Result<(), EvalError> {
         self.allocated
             .set(self.allocated.get().saturating_add(bytes));
@@ -81,7 +81,7 @@ impl Meter {
         Ok(())
     }
 
-    /// Counts items that are about to be put into a list.
+    /// Charges for list items that are about to be allocated.
     pub fn allocate_items(&self, count: usize) -> Result<(), EvalError> {
         self.allocate(count.saturating_mul(ITEM_SIZE))
     }

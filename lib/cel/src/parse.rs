@@ -1,4 +1,4 @@
-//! Builds the tree of an expression out of its words, and puts loops in the place of macros.
+//! CEL parser: builds the syntax tree from tokens and expands macros.
 
 use super::Issue;
 use super::ast_builder::{AstBuilder, MAX_DEPTH, Parsed, TOO_DEEP};
@@ -9,10 +9,10 @@ use super::token::{self, Token, TokenKind};
 const OPERAND: &str = "{'[', '{', '(', '.', '-', '!', 'true', 'false', 'null', NUM_FLOAT, NUM_INT, NUM_UINT, STRING, \
                        BYTES, IDENTIFIER}";
 
-/// How tightly comparisons bind: less than any other operator on values.
+/// Precedence of the relational operators, which is lower than that of all arithmetic operators.
 const RELATION: u8 = 0;
 
-/// Names that no variable can have.
+/// Reserved words, which cannot be identifiers.
 const RESERVED: [&str; 17] = [
     "as",
     "break",
@@ -33,7 +33,7 @@ const RESERVED: [&str; 17] = [
     "while",
 ];
 
-/// Longest expression, in code points, as in Kubernetes.
+/// Maximum length of an expression in code points, as in Kubernetes.
 const MAX_CODE_POINTS: usize = 100_000;
 
 pub fn parse(text: &str) -> Parsed {
@@ -69,7 +69,7 @@ struct Parser {
 }
 
 impl Parser {
-    /// The last token is the end, and it is never passed.
+    /// Returns the current token. The parser never advances past the final end-of-input token.
     fn token(&self) -> &Token {
         &self.tokens[self.next.min(self.tokens.len() - 1)]
     }
@@ -90,7 +90,7 @@ impl Parser {
         matches!(self.peek(), TokenKind::Symbol(found) if *found == symbol)
     }
 
-    /// Passes a sign if it is the next word, and says where it was.
+    /// Consumes the next token if it is `symbol`, and returns its offset.
     fn take(&mut self, symbol: &str) -> Option<usize> {
         let at = self.at();
         self.is(symbol).then(|| {
@@ -138,7 +138,7 @@ impl Parser {
         Ok(result)
     }
 
-    /// Terms between the same operator. They become a tree of little depth, however many there are.
+    /// Parses a chain of `||` or `&&` operands into a balanced tree, so that long chains stay shallow.
     fn logic(&mut self, symbol: &str) -> Parsed {
         let (name, inner) = match symbol {
             "||" => ("_||_", Some("&&")),
@@ -160,7 +160,7 @@ impl Parser {
 
     fn balance(&mut self, name: &str, mut terms: Vec<Expression>, signs: &[usize]) -> Parsed {
         if signs.is_empty() {
-            // One sign fewer than terms: this is the only one.
+            // There is one more term than operators, so exactly one term remains.
             return Ok(terms.swap_remove(0));
         }
         let middle = signs.len() / 2;
@@ -170,7 +170,7 @@ impl Parser {
         self.builder.call(signs[middle], name, vec![left, right])
     }
 
-    /// The operator that comes next, and how tightly it binds.
+    /// Returns the function name and precedence of the next token if it is a binary operator.
     fn operator(&self) -> Option<(&'static str, u8)> {
         Some(match self.peek() {
             TokenKind::Symbol("<") => ("_<_", RELATION),
@@ -189,7 +189,7 @@ impl Parser {
         })
     }
 
-    /// Operands between operators that bind at least as tightly.
+    /// Parses binary operators with a precedence of at least `min_precedence`.
     fn operators(&mut self, min_precedence: u8) -> Parsed {
         let mut left = self.unary()?;
         while let Some((name, precedence)) = self
@@ -213,7 +213,7 @@ impl Parser {
             while self.take(symbol).is_some() {
                 odd = !odd;
             }
-            // The sign of a number belongs to it: the lowest integer has no positive counterpart.
+            // The sign is part of a numeric literal, because `i64::MIN` has no positive counterpart.
             if symbol == "-"
                 && odd
                 && matches!(self.peek(), TokenKind::Int(_) | TokenKind::Double(_))
@@ -263,7 +263,7 @@ impl Parser {
         }
     }
 
-    /// What follows a dot.
+    /// Parses the field selection or method call that follows a dot.
     fn selector(&mut self, at: usize, of: Expression) -> Parsed {
         let is_optional = self.take("?").is_some();
         let name_at = self.at();
@@ -295,7 +295,7 @@ impl Parser {
         macros::member(&mut self.builder, open, of, &name, arguments)
     }
 
-    /// Expressions up to the closing bracket.
+    /// Parses comma-separated expressions up to the closing bracket `end`.
     fn list(&mut self, end: &str) -> Parsed<Vec<Expression>> {
         let mut items = Vec::new();
         if self.take(end).is_some() {
@@ -310,7 +310,7 @@ impl Parser {
         }
     }
 
-    /// The fields of a message.
+    /// Parses the fields of a message literal.
     fn fields(&mut self) -> Parsed<Vec<(String, Expression, bool)>> {
         let mut fields = Vec::new();
         while self.take("}").is_none() {
@@ -366,7 +366,7 @@ impl Parser {
             }
             return self.builder.build(at, Node::Map(entries));
         }
-        // A leading dot means a name from the outside, and here there is only one room.
+        // A leading dot selects the root namespace, which is the only namespace here.
         self.take(".");
         self.atom()
     }
@@ -445,7 +445,7 @@ impl Parser {
 mod tests {
     use super::*;
 
-    /// The tree in brackets.
+    /// Formats a tree as an S-expression.
     fn shown(of: &Expression) -> String {
         let list = |items: &[Expression]| items.iter().map(shown).collect::<Vec<_>>().join(" ");
         match &of.node {

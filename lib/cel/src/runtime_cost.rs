@@ -1,31 +1,32 @@
-//! What calls cost while they run, in the units that Kubernetes counts in.
+//! Runtime cost of function calls, in Kubernetes cost units.
 //!
-//! A definition whose rules cost too little here would be refused there, and the other way round.
+//! The costs must match those of Kubernetes, so that a CRD validation rule exceeds its budget on both systems or on
+//! neither.
 
 use super::expression::Call;
 use super::value::Value;
 
-/// Looking at a character.
+/// Cost of traversing one character of a string.
 pub const STRING_TRAVERSAL_COST: f64 = 0.1;
-/// Holding one character of a pattern against a text.
+/// Cost factor per character of a regular expression.
 pub const REGEX_COST: f64 = 0.25;
-/// Making a list, a map or an object.
+/// Base cost of creating a list, a map or an object.
 pub const LIST_CREATE_COST: u64 = 10;
 pub const MAP_CREATE_COST: u64 = 30;
 pub const OBJECT_CREATE_COST: u64 = 40;
-/// Asking who may do what: no more than twice in one expression.
+/// Cost of an authorization check. The cost limit allows at most two in one expression.
 const AUTHZ_CHECK_COST: u64 = 350_000;
 
 fn factor(size: u64, each: f64) -> u64 {
     (size as f64 * each).ceil() as u64
 }
 
-/// A text beside a pattern. An empty text still costs something.
+/// Returns the cost of matching a string against a regular expression. An empty string has a nonzero cost.
 fn regex_match_cost(text: u64, pattern: u64) -> u64 {
     factor(text + 1, STRING_TRAVERSAL_COST).saturating_mul(factor(pattern, REGEX_COST))
 }
 
-/// Before a call: what follows from its values.
+/// Returns the cost that is charged before a call, based on its arguments.
 pub fn cost_before_call(call: &Call, values: &[Value<'_>]) -> u64 {
     let size = |index: usize| values.get(index).map_or(0, Value::size);
     let is_text = |index: usize| matches!(values.get(index), Some(Value::String(_)));
@@ -76,13 +77,13 @@ pub fn cost_before_call(call: &Call, values: &[Value<'_>]) -> u64 {
             factor(size(0).min(size(1)), STRING_TRAVERSAL_COST)
         }
         "check" => AUTHZ_CHECK_COST,
-        // Their cost is that of what they make.
+        // These functions are charged by the size of their result.
         "join" | "slice" | "lists.range" | "reverse" => 0,
         _ => 1,
     }
 }
 
-/// After a call: what follows from its result.
+/// Returns the cost that is charged after a call, based on its result.
 pub fn cost_after_call(call: &Call, result: &Value<'_>) -> u64 {
     match call.name.as_str() {
         "join" => factor(result.size(), 2.0 * STRING_TRAVERSAL_COST),
@@ -95,7 +96,7 @@ fn list_creation_cost(items: u64) -> u64 {
     items.saturating_add(1 + LIST_CREATE_COST)
 }
 
-/// Every item of a list beside every other.
+/// Returns the cost of comparing every item of a list with every other item.
 fn pairwise_comparison_cost(list: &Value<'_>) -> u64 {
     let count = list.size();
     let first = match list {
@@ -109,7 +110,7 @@ fn pairwise_comparison_cost(list: &Value<'_>) -> u64 {
     (count.saturating_mul(count) as f64 * each) as u64 + 1 + LIST_CREATE_COST
 }
 
-/// Looking at everything in a value.
+/// Returns the cost of traversing a value recursively.
 fn traversal(value: &Value<'_>) -> u64 {
     match value {
         Value::String(text) => (text.len() as f64 * STRING_TRAVERSAL_COST) as u64,

@@ -1,76 +1,76 @@
-//! The data that expressions read: how JSON is to be understood, and how large it can become.
+//! Schemas of the data that expressions read: the CEL type of each JSON value, and its size bounds.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 
 use super::types::Type;
 
-/// Largest request in bytes that sizes are estimated for. Whether a rule is allowed follows from it, so it is Kubernetes'
-/// number and not this server's own limit.
+/// Maximum request size in bytes that size estimates assume. It determines whether a rule is accepted, so it is the
+/// Kubernetes value, not this server's own limit.
 pub const MAX_REQUEST_BYTES: u64 = 3 * 1024 * 1024;
 
-/// How lists of one kind are compared and put together.
+/// The `x-kubernetes-list-type` of a list, which determines how lists are compared and concatenated.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum ListSemantics {
-    /// Item by item, in order.
+    /// List type `atomic`: items are compared in order.
     #[default]
     Atomic,
-    /// Each item is there once, in any order.
+    /// List type `set`: items are unique and unordered.
     Set,
-    /// Items with equal values of these fields are the same item.
+    /// List type `map`: items are identified by the values of these key fields.
     Map(Vec<String>),
 }
 
-/// What a value is.
+/// The kind of value that a schema describes.
 #[derive(Clone, Debug)]
 pub enum ShapeKind {
-    /// Whatever stands there.
+    /// Any JSON value.
     Any,
-    /// Either an integer or a text.
+    /// An integer or a string (`x-kubernetes-int-or-string`).
     IntOrString,
     Bool,
     Int,
     Double,
     String,
-    /// Text in base64.
+    /// A base64-encoded string.
     Bytes,
     Duration,
     Date,
     Timestamp,
-    /// An amount as text.
+    /// A string that contains a resource quantity.
     Quantity,
-    /// Of a device: an object whose one field says the type, and holds the value.
+    /// A DRA device attribute: an object with a single field, whose name is the type of the value.
     Attribute,
     List(Arc<Shape>, ListSemantics),
-    /// Free keys, values of one shape.
+    /// A map with arbitrary keys and one schema for all values.
     Map(Arc<Shape>),
-    /// Fields by the names that expressions give them.
+    /// An object, with its fields indexed by their escaped CEL names.
     Object(BTreeMap<String, Field>),
 }
 
 /// A field of an object.
 #[derive(Clone, Debug)]
 pub struct Field {
-    /// Its name in JSON.
+    /// Name of the field in JSON.
     pub name: String,
     pub shape: Arc<Shape>,
 }
 
-/// One value of the data.
+/// Schema of a value.
 #[derive(Clone, Debug)]
 pub struct Shape {
     pub kind: ShapeKind,
     pub nullable: bool,
-    /// Most characters, items or entries.
+    /// Maximum number of characters, items or entries.
     pub max_elements: u64,
-    /// Fewest bytes it takes in JSON.
+    /// Minimum size in bytes when serialized as JSON.
     pub min_serialized_size: u64,
 }
 
 impl Shape {
-    /// One of which nothing but the form is known.
+    /// Creates a schema with the default size bounds for `kind`.
     pub fn of(kind: ShapeKind) -> Shape {
-        // The shortest texts: "", 0, true, {}, "0" and a date in quotes.
+        // The minimum sizes are those of `""`, `0`, `true`, `{}`, `"0"` and a quoted date.
         let (min_serialized_size, max_elements) = match &kind {
             ShapeKind::String | ShapeKind::Bytes => (2, MAX_REQUEST_BYTES - 2),
             ShapeKind::Any
@@ -85,7 +85,7 @@ impl Shape {
             ShapeKind::List(items, _) => {
                 (2, (MAX_REQUEST_BYTES - 2) / (items.min_serialized_size + 1))
             }
-            // Each entry has a key in quotes, a colon and a comma.
+            // Each entry also has a quoted key, a colon and a comma.
             ShapeKind::Map(values) => (
                 2,
                 (MAX_REQUEST_BYTES - 2) / (values.min_serialized_size + 6),
@@ -100,7 +100,7 @@ impl Shape {
         }
     }
 
-    /// How often a value of this shape fits into one request.
+    /// Returns the maximum number of values of this schema that fit into one request.
     pub fn max_occurrences(&self) -> u64 {
         MAX_REQUEST_BYTES / (self.min_serialized_size + 1)
     }
@@ -122,7 +122,7 @@ impl Shape {
         }
     }
 
-    /// The shape of the values, where this is a map of a device's attributes or capacities in one domain.
+    /// Returns the schema of the values if this is a map of a DRA device's attributes or capacities in one domain.
     pub fn domain_value_shape(&self) -> Option<&Arc<Shape>> {
         match &self.kind {
             ShapeKind::Map(values)
@@ -134,10 +134,10 @@ impl Shape {
         }
     }
 
-    /// A field by the name that expressions give it.
+    /// Looks up a field by its CEL name.
     pub fn field(&self, name: &str) -> Option<&Field> {
         match &self.kind {
-            // Behind a dot a word of the language is no word of it.
+            // After a dot, a reserved word may be used without escaping.
             ShapeKind::Object(fields) if RESERVED.contains(&name) => {
                 fields.get(name).or_else(|| fields.get(&escape(name)?))
             }
@@ -147,18 +147,18 @@ impl Shape {
     }
 }
 
-/// Data without a schema: everything in it is taken as it is written.
+/// Schema of untyped data, whose CEL types follow from the JSON values.
 pub static ANY: LazyLock<Arc<Shape>> = LazyLock::new(|| {
     Arc::new(Shape {
         nullable: true,
         ..Shape::of(ShapeKind::Any)
     })
 });
-/// The same of something that has fields.
+/// Schema of an untyped JSON object.
 pub static ANY_MAP: LazyLock<Arc<Shape>> =
     LazyLock::new(|| Arc::new(Shape::of(ShapeKind::Map(ANY.clone()))));
 
-/// Words of the language, which no field can be named by.
+/// Reserved words, which must be escaped in field names.
 const RESERVED: [&str; 21] = [
     "as",
     "break",
@@ -183,7 +183,7 @@ const RESERVED: [&str; 21] = [
     "while",
 ];
 
-/// The name by which expressions reach a field, for instance `app__dot__name`; none for what cannot be written.
+/// Returns the escaped CEL name of a field, such as `app__dot__name`, or `None` if the name cannot be escaped.
 pub fn escape(name: &str) -> Option<String> {
     if name.is_empty() || name.starts_with(|first: char| first.is_ascii_digit()) {
         return None;

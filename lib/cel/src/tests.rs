@@ -1,4 +1,4 @@
-//! Expressions over data, as the rules of definitions use them.
+//! Tests that compile and evaluate expressions over typed data, as CRD validation rules do.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -66,7 +66,7 @@ fn compiled(text: &str) -> Result<Program, String> {
     Program::compile(text, &shape, &variables).map_err(|error| error.to_string())
 }
 
-/// What an expression gives, written as `format` writes it.
+/// Evaluates an expression and returns its result or error as a string.
 fn value(text: &str) -> String {
     let program = compiled(text).unwrap_or_else(|error| panic!("{text}: {error}"));
     let (shape, data) = (data(), sample_object());
@@ -135,7 +135,7 @@ fn rules_evaluate_like_kubernetes() {
         "'%s has %d'.format(['a', dyn(2)]) == 'a has 2'",
         "'a1b22'.findAll('[0-9]+') == ['1', '22'] && 'a1'.find('[0-9]') == '1'",
         "{'a': 1}.transformMap(k, v, v + 1) == {'a': 2}",
-        // A fault on one side does not matter if the other settles it.
+        // An error in one operand is ignored if the other operand determines the result.
         "self.replicas == 3 || self.labels['x'] == 'y'",
         "!(self.labels['x'] == 'y' && self.replicas == 4)",
     ] {
@@ -168,7 +168,7 @@ fn expensive_expressions_exceed_the_limit() {
     let range = "lists.range(1000)";
     let nested = format!("{range}.all(a, {range}.all(b, a + b >= 0))");
     assert_eq!(value(&nested), "too costly");
-    // Texts that double, lists that double, and large values that are compared again and again.
+    // Strings that double in size, and large values that are compared repeatedly.
     let doubled = (0..30).fold("'ab'".to_owned(), |text, _| {
         format!("[{text}].map(x, x + x)[0]")
     });
@@ -226,11 +226,11 @@ fn result_type_and_cost_are_known_statically() {
             .mentions("oldSelf")
     );
     let cost = |text: &str| compiled(text).expect(text).max_cost();
-    // Two names, two fields, one comparison.
+    // Two identifiers, two field selections and one comparison.
     assert_eq!(cost("self.replicas > oldSelf.replicas"), 5);
-    // Ten ports at most: for each the fields, the comparison, and what `all` does itself.
+    // At most ten ports, each costing the field selection, the comparison and the overhead of `all`.
     assert_eq!(cost("self.ports.all(p, p.number > 0)"), 2 + 10 * 6 + 1);
-    // Nobody said how long the list can be.
+    // The schema does not limit the length of this list.
     assert!(cost("self.tags.all(t, self.tags.exists(u, u == t))") > 10_000_000);
     assert!(cost("self.long.matches('^[a-z]+$')") > cost("self.host.matches('^[a-z]+$')"));
     let meter = Meter::new(1_000_000);

@@ -1,6 +1,6 @@
-//! Reads the text of an expression into its words.
+//! CEL lexer: splits the source of an expression into tokens.
 
-/// A word, and how many characters stand before it.
+/// A token and its character offset in the source.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Token {
     pub offset: usize,
@@ -10,20 +10,20 @@ pub struct Token {
 #[derive(Clone, Debug, PartialEq)]
 pub enum TokenKind {
     Ident(String),
-    /// A field's name in backquotes.
+    /// A field name in backquotes.
     Quoted(String),
     Int(String),
     Uint(String),
     Double(String),
     String(String),
     Bytes(Vec<u8>),
-    /// An operator or a bracket.
+    /// An operator, bracket or other punctuation.
     Symbol(&'static str),
     End,
 }
 
 impl TokenKind {
-    /// As it is told in errors.
+    /// Returns the token as it appears in error messages.
     pub fn display(&self) -> String {
         match self {
             TokenKind::Ident(text)
@@ -39,13 +39,13 @@ impl TokenKind {
     }
 }
 
-/// Longer ones first, so that `<=` is not read as `<`.
+/// Longer symbols come first, so that `<=` is not lexed as `<`.
 const SYMBOLS: [&str; 24] = [
     "==", "!=", "<=", ">=", "&&", "||", "<", ">", "[", "]", "{", "}", "(", ")", ".", ",", "-", "!",
     "?", ":", "+", "*", "/", "%",
 ];
 
-/// Reads all words. The error says where it is and what is wrong.
+/// Tokenizes the source. An error contains the character offset and a message.
 pub fn tokenize(text: &str) -> Result<Vec<Token>, (usize, String)> {
     let mut lexer = Lexer {
         chars: text.chars().collect(),
@@ -80,7 +80,7 @@ impl Lexer {
             .all(|(index, ch)| self.peek(index) == Some(ch))
     }
 
-    /// Blanks and comments.
+    /// Skips whitespace and comments.
     fn skip(&mut self) {
         while let Some(ch) = self.peek(0) {
             if matches!(ch, ' ' | '\t' | '\r' | '\n' | '\u{c}') {
@@ -187,7 +187,7 @@ impl Lexer {
         TokenKind::Int(text)
     }
 
-    /// A text or bytes, if one starts here.
+    /// Lexes a string or bytes literal, if one starts at the current position.
     fn quoted(&mut self) -> Result<Option<TokenKind>, (usize, String)> {
         let start = self.at;
         let prefix: String = (0..2)
@@ -215,7 +215,7 @@ impl Lexer {
         let mut content = Vec::new();
         while !self.starts_with(&end) {
             let ch = self.peek(0).filter(|ch| {
-                // Only three quotes hold a text together over lines.
+                // Only triple-quoted strings can span lines.
                 end.len() == 3 || !matches!(ch, '\n' | '\r')
             });
             let Some(ch) = ch else {
@@ -241,7 +241,7 @@ impl Lexer {
         }
     }
 
-    /// What stands for another character, behind its backslash.
+    /// Decodes the escape sequence that follows a backslash.
     fn escape(&mut self, bytes: bool, content: &mut Vec<u8>) -> Result<(), (usize, String)> {
         let start = self.at - 1;
         let invalid = || (start, "unable to unescape string".to_owned());
@@ -274,7 +274,7 @@ impl Lexer {
                     self.at += 1;
                 }
                 if bytes {
-                    // At most two hexadecimal or three octal digits from 0 to 3: one byte.
+                    // Two hexadecimal digits, or three octal digits that start with 0 to 3, always fit in one byte.
                     content.push(u8::try_from(number).map_err(|_| invalid())?);
                 } else {
                     let ch = char::from_u32(number).ok_or_else(invalid)?;

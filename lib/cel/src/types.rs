@@ -1,4 +1,4 @@
-//! Types of expressions: how they are written, and when one may stand where another is asked for.
+//! CEL types: their notation, assignability and unification.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -7,12 +7,13 @@ use std::sync::Arc;
 
 use super::shape::Shape;
 
-/// The type of a value, as far as it is known before the value is there.
+/// The static type of an expression.
 #[derive(Clone, Debug)]
 pub enum Type {
-    /// Known only at the end: everything is allowed, and checked then.
+    /// The dynamic type: every operation is allowed and checked at run time.
     Dyn,
-    /// What a fault was found in. It fits everywhere, so that one fault is told once.
+    /// The type of an expression that failed to check. It is assignable everywhere, so that each error is reported
+    /// once.
     Error,
     Null,
     Bool,
@@ -26,13 +27,13 @@ pub enum Type {
     List(Arc<Type>),
     Map(Arc<Type>, Arc<Type>),
     Optional(Arc<Type>),
-    /// A type as a value: `int`, or what `type(x)` gives.
+    /// The type of a type value, such as `int` or the result of `type(x)`.
     Meta(Arc<Type>),
-    /// A type of a library: `net.IP`.
+    /// An opaque type of a library, such as `net.IP`.
     Named(&'static str),
-    /// An object with fields of its own.
+    /// An object with the fields of a schema.
     Object(Arc<Shape>),
-    /// Not known yet.
+    /// A type parameter, identified by its ID.
     Param(u32),
 }
 
@@ -49,7 +50,8 @@ impl Type {
         Type::Optional(Arc::new(of))
     }
 
-    /// Reads the notation of the table of functions: `list(A)`, `map(string, dyn)`. One capital letter is open.
+    /// Parses the notation of the signature table, such as `list(A)` or `map(string, dyn)`. A single capital letter is
+    /// a type parameter.
     pub fn parse(text: &'static str) -> Type {
         let text = text.trim();
         if let Some((outer, inner)) = text.strip_suffix(')').and_then(|it| it.split_once('(')) {
@@ -81,7 +83,7 @@ impl Type {
         }
     }
 
-    /// The same with something in the place of its open types.
+    /// Returns this type with each type parameter replaced by the result of `replacement`.
     pub fn substitute(&self, replacement: &dyn Fn(u32) -> Type) -> Type {
         match self {
             Type::Param(number) => replacement(*number),
@@ -95,7 +97,7 @@ impl Type {
         }
     }
 
-    /// Whether an open type is part of it.
+    /// Returns true if this type contains the given type parameter.
     pub fn mentions(&self, number: u32) -> bool {
         match self {
             Type::Param(other) => *other == number,
@@ -105,7 +107,7 @@ impl Type {
         }
     }
 
-    /// The type behind `optional(...)`, and whether it stood there.
+    /// Returns the element type and true for an optional type, or the type itself and false.
     pub fn unwrapped(&self) -> (&Type, bool) {
         match self {
             Type::Optional(of) => (of, true),
@@ -113,7 +115,7 @@ impl Type {
         }
     }
 
-    /// Of one size, whatever the value.
+    /// Returns true if all values of this type have the same size.
     pub fn is_scalar(&self) -> bool {
         match self {
             Type::Bool
@@ -131,7 +133,7 @@ impl Type {
         matches!(self, Type::Dyn | Type::Error)
     }
 
-    /// Whether null may stand for it.
+    /// Returns true if null is assignable to this type.
     fn is_nullable(&self) -> bool {
         matches!(
             self,
@@ -144,7 +146,7 @@ impl Type {
         )
     }
 
-    /// Whether this says no more than the other, so that it covers both.
+    /// Returns true if this type is equal to or less specific than `other`.
     fn is_equal_or_less_specific(&self, other: &Type) -> bool {
         match (self, other) {
             (Type::Dyn | Type::Param(_), _) => true,
@@ -162,7 +164,7 @@ impl Type {
     }
 }
 
-/// `K, V` apart at the comma that stands in no brackets.
+/// Splits `K, V` at the comma that is outside all parentheses.
 fn split_key_value(text: &'static str) -> (&'static str, &'static str) {
     let mut depth = 0;
     for (index, letter) in text.char_indices() {
@@ -218,21 +220,21 @@ impl fmt::Display for Type {
     }
 }
 
-/// Steps of type inference that any expression may take, and more for each of its nodes. Each `.map(x, {x: x})` doubles
-/// the size of a type; ordinary expressions take a few dozen steps for a node.
+/// Type inference steps that any expression may take, and additional steps for each of its nodes. Each `.map(x, {x:
+/// x})` doubles the size of a type; ordinary expressions take a few dozen steps per node.
 const BASE_STEPS: usize = 10_000;
 const STEPS_PER_NODE: usize = 200;
 
-/// Deepest recursion of type inference, which goes through open types too.
+/// Maximum recursion depth of type inference, which also follows type parameter bindings.
 const MAX_INFERENCE_DEPTH: usize = 256;
 
-/// What the open types of one expression turned out to be.
+/// The types that have been inferred for the type parameters of one expression.
 #[derive(Debug)]
 pub struct Substitutions {
     bindings: BTreeMap<u32, Type>,
-    /// The previous values of what the current [`Substitutions::all_assignable`] has changed.
+    /// Undo log of the bindings that the current [`Substitutions::all_assignable`] call has changed.
     undo: Vec<(u32, Option<Type>)>,
-    /// At 0, inference has exceeded a limit and its results mean nothing.
+    /// Remaining step budget. At 0, inference has exceeded a limit and its results are invalid.
     steps_left: Cell<usize>,
 }
 
@@ -253,7 +255,7 @@ impl Substitutions {
         self.steps_left.get() == 0
     }
 
-    /// Takes a step at this depth of recursion. Returns false once a limit is exceeded.
+    /// Consumes one step at this recursion depth. Returns false once a limit is exceeded.
     fn step(&self, depth: usize) -> bool {
         let left = self.steps_left.get().saturating_sub(1);
         self.steps_left
@@ -266,7 +268,7 @@ impl Substitutions {
             .push((number, self.bindings.insert(number, found)));
     }
 
-    /// The type with everything put in that is known. `closed` makes the rest dynamic.
+    /// Replaces bound type parameters with their types. If `closed` is true, unbound ones become `dyn`.
     pub fn resolve(&self, of: &Type, closed: bool) -> Type {
         self.resolve_at(of, closed, 0)
     }
@@ -290,12 +292,12 @@ impl Substitutions {
         }
     }
 
-    /// Whether values of the one may stand where the other is asked for. What is learned thereby stays.
+    /// Returns true if the two types unify, and keeps the resulting bindings.
     pub fn is_assignable(&mut self, one: &Type, other: &Type) -> bool {
         self.all_assignable(std::slice::from_ref(one), std::slice::from_ref(other))
     }
 
-    /// As [`Substitutions::is_assignable`] for several at once: nothing is learned unless all fit.
+    /// Returns true if the types unify pairwise. The resulting bindings are kept only if all pairs unify.
     pub fn all_assignable(&mut self, left: &[Type], right: &[Type]) -> bool {
         if left.len() != right.len() {
             return false;
@@ -346,7 +348,8 @@ impl Substitutions {
         }
     }
 
-    /// Whether the open type can be this one; `None` where it would contain itself.
+    /// Tries to bind a type parameter to `candidate` and returns whether that succeeded. Returns `None` if the type
+    /// would contain itself.
     fn try_bind(&mut self, number: u32, candidate: &Type, depth: usize) -> Option<bool> {
         if *candidate == Type::Param(number) {
             return Some(true);
@@ -390,7 +393,7 @@ impl Substitutions {
         }
     }
 
-    /// The type that covers both, where they fit together.
+    /// Returns the more general of two types, or `None` if they do not unify.
     pub fn join(&mut self, one: &Type, other: &Type) -> Option<Type> {
         self.is_assignable(one, other).then(|| {
             if one.is_equal_or_less_specific(other) {
@@ -425,7 +428,7 @@ mod tests {
         assert_eq!(substitutions.resolve(&item, false), Type::Int);
         assert!(!substitutions.is_assignable(&Type::String, &item));
         assert_eq!(substitutions.resolve(&list, false), Type::list(Type::Int));
-        // No type contains itself.
+        // Occurs check: a type cannot contain itself.
         assert!(!substitutions.is_assignable(&Type::list(Type::Param(7)), &Type::Param(7)));
         assert_eq!(substitutions.resolve(&Type::Param(9), true), Type::Dyn);
     }

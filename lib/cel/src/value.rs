@@ -1,4 +1,4 @@
-//! Values while an expression is evaluated: JSON as its shape says, and what is made of it.
+//! CEL runtime values, and their conversion from and to JSON.
 
 use std::cmp::Ordering;
 use std::net::IpAddr;
@@ -18,7 +18,7 @@ use super::shape::{ANY_MAP, Shape, ShapeKind};
 
 pub type EvalResult<'a> = Result<Value<'a>, EvalError>;
 
-/// Text of the data, of the program, or made on the way.
+/// A string that is borrowed from the input data or the program, or created during evaluation.
 #[derive(Clone, Debug)]
 pub enum CelString<'a> {
     Borrowed(&'a str),
@@ -65,7 +65,7 @@ pub enum Value<'a> {
     Double(f64),
     String(CelString<'a>),
     Bytes(Rc<[u8]>),
-    /// Nanoseconds.
+    /// A duration in nanoseconds.
     Duration(i64),
     Timestamp(Timestamp),
     List(List<'a>),
@@ -78,11 +78,11 @@ pub enum Value<'a> {
     Cidr(Cidr),
     Version(Rc<Version>),
     Format(&'static NamedFormat),
-    /// What is asked about somebody's permissions.
+    /// An authorization check of the `authorizer` library.
     AuthzCheck(Rc<AuthzCheck<'a>>),
 }
 
-/// A key of a map. Numbers are equal whatever their types are.
+/// A normalized map key. Numbers with the same value are equal regardless of their type.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Key<'a> {
     Bool(bool),
@@ -103,7 +103,8 @@ impl<'a> Value<'a> {
         Value::Optional(Some(Rc::new(value)))
     }
 
-    /// Reads JSON as its shape says. What does not fit is an error: rules are evaluated on checked objects only.
+    /// Converts JSON according to its schema. A mismatch is an error, because rules are only evaluated on objects that
+    /// passed schema validation.
     pub fn from_json(json: &'a Json, shape: &'a Shape) -> EvalResult<'a> {
         let mismatch =
             |wanted: &str| Err(EvalError::Error(format!("invalid data, expected {wanted}")));
@@ -168,7 +169,7 @@ impl<'a> Value<'a> {
         })
     }
 
-    /// Reads JSON of which no schema says anything.
+    /// Converts JSON that has no schema. Arrays and objects are wrapped and converted lazily.
     pub fn wrap_untyped_json(json: &'a Json) -> Value<'a> {
         match json {
             Json::Null => Value::Null,
@@ -183,12 +184,13 @@ impl<'a> Value<'a> {
         }
     }
 
-    /// As JSON has it. The error names a type that has no form there.
+    /// Converts the value to JSON. Fails for a type that has no JSON representation.
     pub fn to_json(&self) -> Result<Json, EvalError> {
         self.to_json_within(&Meter::new(0))
     }
 
-    /// Lists can share their items, so a cheap value can be exponentially large as JSON.
+    /// Converts the value to JSON within the allocation limit. Lists can share their items, so a cheap value can be
+    /// exponentially large as JSON.
     fn to_json_within(&self, meter: &Meter) -> Result<Json, EvalError> {
         meter.allocate_items(1)?;
         match self {
@@ -196,7 +198,7 @@ impl<'a> Value<'a> {
             Value::Bytes(bytes) => meter.allocate(bytes.len())?,
             _ => {}
         }
-        // Larger ones have no exact neighbours.
+        // 2^53: above this value, a double cannot represent every integer.
         const MAX_EXACT_INTEGER: f64 = 9_007_199_254_740_992.0;
         Ok(match self {
             Value::Null | Value::Optional(None) => Json::Null,
@@ -246,7 +248,7 @@ impl<'a> Value<'a> {
         })
     }
 
-    /// What `type(x)` gives.
+    /// Returns the name of the type, as `type(x)` reports it.
     pub fn type_name(&self) -> &'static str {
         match self {
             Value::Null => "null_type",
@@ -272,7 +274,7 @@ impl<'a> Value<'a> {
         }
     }
 
-    /// Characters, bytes, items or entries; 1 for everything without a size.
+    /// Returns the number of characters, bytes, items or entries, or 1 for a value that has no size.
     pub fn size(&self) -> u64 {
         match self {
             Value::String(text) => text.chars().count() as u64,
@@ -280,7 +282,7 @@ impl<'a> Value<'a> {
             Value::List(list) => list.len() as u64,
             Value::Map(map) => map.len() as u64,
             Value::Optional(Some(value)) => value.size(),
-            // The bytes of the address.
+            // The size of an IP address is its length in bytes.
             Value::Ip(IpAddr::V4(_)) => 4,
             Value::Ip(IpAddr::V6(_)) => 16,
             Value::Cidr(cidr) => u64::from(cidr.prefix_len).div_ceil(8),
@@ -299,7 +301,7 @@ impl<'a> Value<'a> {
         }
     }
 
-    /// The order of two values, where there is one.
+    /// Compares two values. Returns `None` if they cannot be ordered.
     pub fn compare(&self, other: &Value<'_>) -> Option<Ordering> {
         match (self, other) {
             (Value::Bool(one), Value::Bool(other)) => Some(one.cmp(other)),
@@ -327,7 +329,7 @@ impl<'a> Value<'a> {
         }
     }
 
-    /// Whether two values are equal; values of different types are not.
+    /// Returns true if two values are equal. Values of different types are unequal, except for numbers.
     pub fn equals(&self, other: &Value<'a>, meter: &Meter) -> Result<bool, EvalError> {
         meter.work(1)?;
         Ok(match (self, other) {
@@ -354,7 +356,7 @@ impl<'a> Value<'a> {
     }
 }
 
-/// Numbers without a fraction are integers, however they were written.
+/// Returns a JSON number as an integer if it has no fractional part, regardless of its notation.
 fn json_integer(number: &serde_json::Number) -> Option<i64> {
     number.as_i64().or_else(|| {
         let number = number.as_f64()?;
@@ -363,12 +365,12 @@ fn json_integer(number: &serde_json::Number) -> Option<i64> {
     })
 }
 
-/// A number beside an integer, exactly: no integer is rounded for it.
+/// Compares a double with an integer exactly, without rounding the integer.
 fn compare_double_to_int(one: f64, other: i128) -> Option<Ordering> {
     if one.is_nan() {
         return None;
     }
-    // A conversion stops at the largest value, which is beyond every integer here.
+    // The cast saturates at the bounds of `i128`, which lie beyond every CEL integer.
     Some((one.floor() as i128).cmp(&other).then_with(|| {
         if one.fract() == 0.0 {
             Ordering::Equal

@@ -1,4 +1,4 @@
-//! Many pods bound in one call.
+//! Batch binding: binds many pods to nodes in one call.
 
 use futures_util::future::BoxFuture;
 use tonic::Code;
@@ -10,11 +10,12 @@ use crate::error::Error;
 use crate::v1;
 
 impl Client {
-    /// Gives each pod its node, if it is still the pod with the binding's uid (empty: any). Answers in their order why one was
-    /// not bound.
+    /// Binds each pod to its node, provided that the pod has the binding's UID (an empty UID matches any). Returns one
+    /// entry per binding, in order: `None` on success, or the status that rejected it.
     ///
     /// # Errors
-    /// Where nothing is known of any of them. [`Error::is_unknown_call`]: the server takes bindings one by one only.
+    /// If the outcome of all bindings is unknown. [`Error::is_unknown_call`] means that the server only supports single
+    /// bindings.
     pub fn bind_all(
         &self,
         bindings: Vec<v1::Binding>,

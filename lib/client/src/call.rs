@@ -1,4 +1,5 @@
-//! One call over many servers: whom to ask, when to ask the next one, when to give up.
+//! Retry and failover of a single call across servers: which server to try, when to try the next one, and when to give
+//! up.
 
 use std::error::Error as _;
 use std::future::Future;
@@ -18,13 +19,13 @@ use crate::error::{Error, status_of};
 use crate::members::{self, Tracking};
 use crate::pool::{Connection, Pool, Scope};
 
-/// A call ends by then, whatever happens. Long enough for an election and a slow disk.
+/// Overall deadline of a call. It allows for a leader election and a slow disk.
 pub(crate) const CALL_DEADLINE: Duration = Duration::from_secs(15);
 
-/// How long one server may take to answer a read before the next one is asked.
+/// Timeout of one read attempt, after which the next server is tried.
 const READ_ATTEMPT_DEADLINE: Duration = Duration::from_secs(5);
 
-/// Pauses between rounds over all servers: from an in-machine round trip to about an election.
+/// Backoff between rounds over all servers. It grows from a local round trip to about the duration of an election.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(25);
 const MAX_BACKOFF: Duration = Duration::from_millis(400);
 
@@ -32,19 +33,19 @@ const MAX_BACKOFF: Duration = Duration::from_millis(400);
 /// servers recover within moments of each other.
 const ABANDON_GRACE: Duration = Duration::from_secs(1);
 
-/// Attempts of one call. The deadline ends it sooner unless servers refuse instantly.
+/// Maximum number of attempts per call. The deadline expires first unless servers reject requests instantly.
 const MAX_ATTEMPTS: u32 = 100;
 
-/// Whether a request may be sent again after it may have been carried out.
+/// Whether a request can be resent when it may already have been executed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Repeat {
-    /// Reads.
+    /// A read, which can always be retried.
     Safe,
-    /// Writes: only when the request was certainly not carried out.
+    /// A write, which is only retried if it was certainly not executed.
     Unsafe,
 }
 
-/// The servers of a cluster, each with a lazily made connection.
+/// The servers of a cluster, each with a lazily established connection.
 pub(crate) struct Servers {
     pub(crate) pool: Arc<Pool>,
     /// `None` if only the configured addresses are used.
@@ -54,10 +55,10 @@ pub(crate) struct Servers {
     pub(crate) authentication: Authentication,
 }
 
-/// What to do after an attempt failed.
+/// The action to take after a failed attempt.
 enum RetryDecision {
     Return(Error),
-    /// Ask again: another server where `elsewhere`, not before the pause the server asked for.
+    /// Retry, on another server if `failover` is set, and after `pause` if the server specified one.
     Retry {
         failover: bool,
         pause: Option<Duration>,
@@ -107,8 +108,7 @@ impl Servers {
         }
     }
 
-    /// Sends a request until a server decides about it. `send` gets the channel and how long the
-    /// attempt may last.
+    /// Sends a request until a server returns a definite result. `send` receives the channel and the attempt's timeout.
     pub(crate) async fn call<T, F, Answer>(
         &self,
         operation: &str,
@@ -212,7 +212,7 @@ impl Servers {
                         true => self.pool.next(scope, &connection, &mut tried)?,
                         false => self.pool.first(scope)?,
                     };
-                    // Another server may answer at once; pause only when all were asked.
+                    // Another server may respond immediately, so only back off after trying all of them.
                     let count = self.pool.addresses(scope).len();
                     let round_done = (attempt as usize).is_multiple_of(count);
                     let pause = match pause {
@@ -232,7 +232,7 @@ impl Servers {
             }
         }
         Err(match last {
-            // What a server said is more telling than that time ran out.
+            // A server's error is more informative than a timeout.
             Some(error @ Error::Status(_)) => error,
             last => Error::Unreachable {
                 operation: operation.to_string(),
@@ -252,8 +252,8 @@ impl Servers {
         if let Some(api_status) = status_of(status) {
             let pause = api_status.retry_after_seconds().map(Duration::from_secs);
             return match api_status.code {
-                // Servers answer 503 only when they have not proposed the write: no leader, or
-                // shutting down. Without a leader here another server may know one.
+                // Servers only return 503 if they have not proposed the write, because they have no leader or are
+                // shutting down. Another server may know the leader.
                 503 => RetryDecision::Retry {
                     failover: true,
                     pause: None,
@@ -274,7 +274,7 @@ impl Servers {
             cause: cause(status),
         };
         let not_sent = status.source().is_some_and(was_not_sent)
-            // tonic's own words for a channel whose connection task ended before the request.
+            // tonic's message for a channel whose connection task exited before the request was sent.
             || (status.code() == Code::Unknown && status.message().starts_with("Service was not ready"));
         let transport = status.source().is_some()
             || matches!(
@@ -312,7 +312,7 @@ async fn abandoned(connection: &Connection) {
     tokio::time::sleep(ABANDON_GRACE).await;
 }
 
-/// The innermost cause of a transport error, which says more than "transport error".
+/// Returns the innermost cause of a transport error, which is more specific than "transport error".
 fn cause(status: &tonic::Status) -> String {
     let mut innermost = None;
     let mut current = status.source();

@@ -1,4 +1,4 @@
-//! The operations on objects.
+//! The API client: get, list, watch, create, update, patch, apply and delete of Kubernetes objects.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,24 +17,24 @@ use crate::v1;
 use crate::v1::resources_client::ResourcesClient;
 use crate::watch::{self, Watch, WatchOptions};
 
-/// Largest message taken from a server: a page of the largest objects.
+/// Maximum gRPC message size, enough for a page of the largest objects.
 const MAX_MESSAGE_BYTES: usize = 64 * 1024 * 1024;
 
-/// Objects asked for at once when listing, as Kubernetes' own clients do.
+/// Page size of list requests, the same as in client-go.
 const LIST_PAGE_SIZE: u32 = 500;
 
-/// How often a list starts anew because its pages expired; beyond that the caller is told.
+/// Maximum number of times that a list restarts because its continue token expired. After that, the error is returned.
 const MAX_LIST_RESTARTS: u32 = 3;
 
-/// How to reach a cluster.
+/// Connection settings for a cluster.
 #[derive(Clone)]
 pub struct ClientConfig {
     /// `host:port` of one or more servers, or of a load balancer in front of them.
     pub servers: Vec<String>,
     pub tls: Arc<rustls::ClientConfig>,
-    /// Recorded in `managedFields` as the author of writes.
+    /// Field manager that is recorded in `managedFields` for this client's writes.
     pub field_manager: String,
-    /// A call (watches excepted) ends by then.
+    /// Deadline of each call, including retries. Does not apply to watches.
     pub deadline: Duration,
     pub dialer: Dialer,
 }
@@ -55,7 +55,7 @@ impl ClientConfig {
     }
 }
 
-/// A client of all servers of a cluster; cheap to clone, clones share connections.
+/// A client that fails over between the servers of a cluster. Clones are cheap and share connections.
 #[derive(Clone)]
 pub struct Client {
     pub(crate) servers: Arc<Servers>,
@@ -64,11 +64,11 @@ pub struct Client {
 
 #[derive(Clone, Debug, Default)]
 pub struct ListOptions {
-    /// `None`: every namespace.
+    /// Namespace to list; `None` for all namespaces.
     pub namespace: Option<String>,
     pub label_selector: String,
     pub field_selector: String,
-    /// Empty: linearizable. `"0"`: whatever the asked server has applied.
+    /// Empty for a linearizable read; `"0"` for whatever state the responding server has applied.
     pub resource_version: String,
 }
 
@@ -87,30 +87,30 @@ pub enum PatchType {
 
 #[derive(Clone, Debug, Default)]
 pub struct ApplyOptions {
-    /// Empty: the client's own.
+    /// Field manager for this request; empty to use the client's.
     pub field_manager: String,
-    /// Take over fields that others own.
+    /// Take ownership of fields that other managers own.
     pub force: bool,
-    /// Answer what it would come to, and store nothing.
+    /// Return the result without persisting it.
     pub dry_run: bool,
 }
 
 #[derive(Clone, Debug, Default)]
 pub struct DeleteOptions {
     pub grace_period_seconds: Option<u64>,
-    /// `Background`, `Foreground`, `Orphan` or empty.
+    /// Propagation policy: `Background`, `Foreground`, `Orphan`, or empty for the default.
     pub propagation_policy: String,
-    /// Preconditions; empty means none.
+    /// Precondition on the object's UID; empty for none.
     pub uid: String,
     pub resource_version: String,
 }
 
-/// What a deletion came to.
+/// The result of a delete request.
 #[derive(Clone, Debug)]
 pub struct Deletion {
-    /// The object as it was, or as it is while its deletion waits for grace or finalizers.
+    /// The object's last state, or its current state if deletion is waiting for a grace period or finalizers.
     pub object: Value,
-    /// Whether it is gone.
+    /// True if the object was removed from storage.
     pub deleted: bool,
 }
 
@@ -133,7 +133,7 @@ pub(crate) fn decode(object: Option<v1::Object>, operation: &str) -> Result<Valu
     decode_with(|json| serde_json::from_slice(json), object, operation)
 }
 
-/// How an object's JSON is read.
+/// A function that parses an object's JSON.
 pub(crate) type ParseFn = fn(&[u8]) -> serde_json::Result<Value>;
 
 pub(crate) fn decode_with(
@@ -150,7 +150,7 @@ pub(crate) fn decode_with(
     })
 }
 
-/// How errors name the operation: `update deployments.apps default/web`.
+/// Describes an operation for error messages, such as `update deployments.apps default/web`.
 pub(crate) fn describe(verb: &str, kind: &Kind, namespace: &str, name: &str) -> String {
     let separator = if namespace.is_empty() { "" } else { "/" };
     format!(
@@ -172,7 +172,7 @@ pub(crate) fn with_timeout<T>(message: T, timeout: Duration) -> tonic::Request<T
 }
 
 impl Client {
-    /// Creates a client. It connects at its first call, and from then on tracks the cluster's members in memory.
+    /// Creates a client. It connects on its first call, and then tracks the cluster's members in memory.
     pub fn new(config: ClientConfig) -> Result<Client, Error> {
         Client::tracking(config, Default::default(), Default::default())
     }
@@ -182,12 +182,12 @@ impl Client {
         &self.servers.pool.configured
     }
 
-    /// The server that the next call asks first.
+    /// Returns the server that the next call tries first.
     pub fn preferred_server(&self) -> &str {
         self.servers.pool.preferred()
     }
 
-    /// The same connections under another field manager.
+    /// Returns a client that shares this one's connections but uses another field manager.
     pub fn with_field_manager(&self, field_manager: &str) -> Client {
         Client {
             servers: self.servers.clone(),
@@ -195,7 +195,7 @@ impl Client {
         }
     }
 
-    /// Reads an object, linearizably.
+    /// Gets an object with a linearizable read.
     pub fn get<'a>(
         &'a self,
         kind: &'a Kind,
@@ -205,7 +205,7 @@ impl Client {
         self.get_at(kind, namespace, name, "")
     }
 
-    /// Reads an object at `resource_version` or newer; `"0"`: whatever the asked server has.
+    /// Gets an object at `resource_version` or newer. With `"0"`, returns whatever state the responding server has.
     pub fn get_at<'a>(
         &'a self,
         kind: &'a Kind,
@@ -232,7 +232,7 @@ impl Client {
         })
     }
 
-    /// Lists everything that matches, page by page.
+    /// Lists all matching objects, fetching them in pages.
     pub fn list<'a>(
         &'a self,
         kind: &'a Kind,
@@ -259,7 +259,7 @@ impl Client {
                 };
                 match listed {
                     Ok(()) => return Ok(list),
-                    // Too slow: the revision was compacted between two pages.
+                    // The list's revision was compacted between two pages.
                     Err(error)
                         if error.is_gone() && !page.is_empty() && restarts < MAX_LIST_RESTARTS =>
                     {
@@ -286,7 +286,7 @@ impl Client {
             field_selector: options.field_selector.clone(),
             limit: LIST_PAGE_SIZE,
             r#continue: page.to_string(),
-            // A continued list stays at the revision that its token names.
+            // A continued list stays at the revision in its continue token.
             resource_version: if page.is_empty() {
                 options.resource_version.clone()
             } else {
@@ -302,7 +302,7 @@ impl Client {
             .await
     }
 
-    /// What `kubectl get` prints: a Table of meta.k8s.io/v1.
+    /// Lists objects as a `meta.k8s.io/v1` Table, which is what `kubectl get` prints.
     pub fn table<'a>(
         &'a self,
         kind: &'a Kind,
@@ -330,7 +330,7 @@ impl Client {
         })
     }
 
-    /// Creates an object; answers it as stored.
+    /// Creates an object and returns it as stored.
     pub fn create<'a>(
         &'a self,
         kind: &'a Kind,
@@ -440,7 +440,7 @@ impl Client {
         decode(Some(object), &operation)
     }
 
-    /// Patches an object, or its subresource where that is not empty.
+    /// Patches an object, or its subresource if `subresource` is not empty.
     pub fn patch<'a>(
         &'a self,
         kind: &'a Kind,
@@ -478,7 +478,7 @@ impl Client {
         })
     }
 
-    /// Server-side apply. Repeating it changes nothing, so a lost answer is asked for again.
+    /// Applies an object with server-side apply. This is idempotent, so the request is retried if its response is lost.
     pub fn apply<'a>(
         &'a self,
         kind: &'a Kind,
@@ -493,7 +493,7 @@ impl Client {
             } else {
                 options.field_manager.clone()
             };
-            // With a resourceVersion inside, a repetition would conflict with its own first try.
+            // With a `resourceVersion` in the object, a retry would conflict with the first attempt.
             let repeat = if meta::resource_version(object).is_empty() {
                 Repeat::Safe
             } else {
@@ -554,7 +554,7 @@ impl Client {
         })
     }
 
-    /// Binds a pod to a node, if it is still the pod with this uid (empty: any).
+    /// Binds a pod to a node, provided that the pod has this UID (an empty UID matches any).
     pub fn bind<'a>(
         &'a self,
         namespace: &'a str,

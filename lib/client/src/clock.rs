@@ -1,13 +1,15 @@
-//! The time that agents and controllers wait by.
+//! Monotonic wall clock for the timers of agents and controllers.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
 use jiff::{SignedDuration, Timestamp};
 
-/// The machine's time, as long as that goes forward. Where it is set back, this one goes on from where it was until the
-/// machine's has come there again: a probe that is due in ten seconds must not wait for an hour, nor must a silent node be
-/// taken for one that was just heard.
+/// Returns the system time, but never goes backwards. If the system clock is set back, this clock keeps advancing from
+/// its last value until the system clock catches up.
+///
+/// Otherwise a probe that is due in ten seconds could wait for an hour, and an unresponsive node could appear to have
+/// just sent a heartbeat.
 pub fn now() -> Timestamp {
     static LAST: Mutex<Option<(Instant, Timestamp)>> = Mutex::new(None);
     let mut last = LAST.lock().unwrap_or_else(PoisonError::into_inner);

@@ -1,4 +1,4 @@
-//! Membership: joining with a token, adding and removing servers, status.
+//! Cluster administration calls: joining, certificate renewal, membership, status, backups and encryption keys.
 
 use std::time::Duration;
 
@@ -16,21 +16,21 @@ use crate::token::JoinToken;
 use crate::v1;
 use crate::v1::cluster_client::ClusterClient;
 
-/// Joining may meet a cluster that is still electing its first leader.
+/// Deadline for joining. The cluster may still be electing its first leader.
 const JOIN_DEADLINE: Duration = Duration::from_secs(60);
 
-/// Certificates, keys and addresses of a cluster: small, but more than the default for none.
+/// Maximum message size. These messages only contain certificates, keys and addresses.
 const MAX_MESSAGE_BYTES: usize = 4 * 1024 * 1024;
 
 fn cluster(channel: Channel) -> ClusterClient<Channel> {
     ClusterClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES)
 }
 
-/// Exchanges a certificate request for a certificate, trusting only a server that proves the CA
-/// which the token names. The request's token field is filled in from `token`.
+/// Joins a cluster: exchanges a CSR for a certificate. Only trusts servers whose CA matches the hash in `token`, and
+/// fills in the request's token field.
 ///
 /// # Errors
-/// [`Error::Request`] as soon as no server is left that may be of the token's cluster: waiting does not help then.
+/// Returns [`Error::Request`] as soon as every server has presented another cluster's CA, because retrying cannot help.
 pub fn join<'a>(
     servers: Vec<String>,
     token: &'a JoinToken,
@@ -47,7 +47,7 @@ pub fn join<'a>(
             ..request
         };
         let operation = format!("join as {}", message.name);
-        // Asking for another certificate harms nothing, so a lost answer is asked for again.
+        // Issuing a second certificate is harmless, so retry if the response is lost.
         let joining = servers.call(&operation, Repeat::Safe, |channel, timeout| {
             let request = with_timeout(message.clone(), timeout);
             async move { cluster(channel).join(request).await }
@@ -65,7 +65,7 @@ pub fn join<'a>(
     })
 }
 
-/// Exchanges a node's certificate for the next one. `tls` need not show one.
+/// Renews a node's certificate and returns the new one. `tls` needs no client certificate.
 pub fn renew<'a>(
     servers: Vec<String>,
     tls: rustls::ClientConfig,
@@ -79,7 +79,7 @@ pub fn renew<'a>(
             certificate_request_pem: proof.request_pem.clone(),
             signature: proof.signature.clone().into(),
         };
-        // Another certificate than one that was lost on its way harms nobody.
+        // Issuing a second certificate is harmless, so retry if the response is lost.
         let renewing = servers.call("renew", Repeat::Safe, |channel, timeout| {
             let request = with_timeout(message.clone(), timeout);
             async move { cluster(channel).renew(request).await }
@@ -88,7 +88,7 @@ pub fn renew<'a>(
     })
 }
 
-/// The certificates of the authorities that a server believes, the one that it certifies by first. `tls` need not show one.
+/// Returns the CA bundle that a server trusts, with its signing CA first. `tls` needs no client certificate.
 pub fn ca_bundle<'a>(
     servers: Vec<String>,
     tls: rustls::ClientConfig,
@@ -104,14 +104,14 @@ pub fn ca_bundle<'a>(
     })
 }
 
-/// A backup on its way from a server.
+/// A backup that is being streamed from a server.
 pub struct Backup {
     server: String,
     stream: tonic::Streaming<v1::BackupPart>,
 }
 
 impl Backup {
-    /// The next part; `None` behind the last.
+    /// Returns the next chunk, or `None` at the end.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Error> {
         let part = self.stream.message().await;
         let part = part.map_err(|status| Error::Lost {
@@ -124,7 +124,7 @@ impl Backup {
 }
 
 impl Client {
-    /// The answering server's own status, without the others'.
+    /// Returns the status of the responding server only.
     pub fn server_status(&self) -> BoxFuture<'_, Result<v1::StatusReply, Error>> {
         Box::pin(async move {
             let message = v1::StatusRequest {
@@ -139,7 +139,7 @@ impl Client {
         })
     }
 
-    /// Servers with role, term, applied index and health, as the asked server sees them.
+    /// Returns the role, term, applied index and health of every server, as seen by the responding server.
     pub fn cluster_status(&self) -> BoxFuture<'_, Result<v1::StatusReply, Error>> {
         Box::pin(async move {
             self.servers
@@ -151,13 +151,13 @@ impl Client {
         })
     }
 
-    /// Makes a joined server a member: a learner first, a voter once it has caught up.
+    /// Adds a joined server to the Raft membership: first as a learner, then as a voter once it has caught up.
     pub fn add_server(&self, server: v1::Server) -> BoxFuture<'_, Result<Vec<v1::Server>, Error>> {
         Box::pin(async move {
             let message = v1::AddServerRequest {
                 server: Some(server),
             };
-            // Adding a member that is one already changes nothing.
+            // Adding an existing member is a no-op.
             let reply = self
                 .servers
                 .call("add server", Repeat::Safe, |channel, timeout| {
@@ -169,7 +169,7 @@ impl Client {
         })
     }
 
-    /// Lets the one server that this client was made for certify by this authority from now on.
+    /// Sets the signing CA of the single server that this client is configured for.
     pub fn set_ca(&self, ca_pem: String, ca_key_pem: String) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(async move {
             let message = v1::SetAuthorityRequest { ca_pem, ca_key_pem };
@@ -183,14 +183,14 @@ impl Client {
         })
     }
 
-    /// Everything that the cluster has stored, as a backup file. Its end is told apart from a break by the file's checksum.
-    /// `without_key`: and without what opens the Secrets in it.
+    /// Streams a backup of the entire cluster state. Only the file's checksum distinguishes a complete stream from a
+    /// truncated one. `without_key` omits the encryption key for Secrets.
     pub fn backup(&self, without_key: bool) -> BoxFuture<'_, Result<Backup, Error>> {
         Box::pin(async move {
             let stream = self
                 .servers
                 .call("backup", Repeat::Safe, |channel, _| {
-                    // No deadline in the request: it would end the stream.
+                    // Set no deadline on the request, because it would cut off the stream.
                     let request = tonic::Request::new(v1::BackupRequest { without_key });
                     async move { cluster(channel).backup(request).await }
                 })
@@ -200,7 +200,7 @@ impl Client {
         })
     }
 
-    /// How far the encryption of Secrets is, as the asked server sees it.
+    /// Returns the progress of Secret encryption, as seen by the responding server.
     pub fn secrets(&self) -> BoxFuture<'_, Result<v1::SecretsReply, Error>> {
         Box::pin(async move {
             self.servers
@@ -212,10 +212,10 @@ impl Client {
         })
     }
 
-    /// Gives the cluster another key for its Secrets.
+    /// Rotates the encryption key for Secrets.
     pub fn rotate_secrets(&self) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(async move {
-            // A key too many harms nobody.
+            // An extra key is harmless, so the request can be retried.
             self.servers
                 .call("rotate secrets", Repeat::Safe, |channel, timeout| {
                     let request = with_timeout(v1::RotateSecretsRequest {}, timeout);
@@ -226,7 +226,7 @@ impl Client {
         })
     }
 
-    /// Takes a server out of the membership.
+    /// Removes a server from the Raft membership.
     pub fn remove_server(&self, id: u64) -> BoxFuture<'_, Result<Vec<v1::Server>, Error>> {
         Box::pin(async move {
             let message = v1::RemoveServerRequest { id };

@@ -1,4 +1,4 @@
-//! Connections to servers: dialling (replaceable, for simulated networks), TLS, HTTP/2.
+//! Connections to servers: dialing (replaceable for simulated networks), TLS and HTTP/2 settings.
 
 use std::fmt;
 use std::future::Future;
@@ -16,32 +16,32 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tonic::transport::{Channel, Endpoint};
 
-/// A dial and its TLS handshake must be done by then: a server that is gone without a trace must
-/// not use up a call's deadline while two others would answer.
+/// Timeout for dialing and the TLS handshake. It is short so that one unresponsive server does not use up a call's
+/// deadline while others are available.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// HTTP/2 pings find a peer that vanished: after this much silence one is sent,
+/// Idle time after which an HTTP/2 ping is sent to detect a dead peer.
 const PING_INTERVAL: Duration = Duration::from_secs(2);
-/// and without an answer for this long the connection is given up.
+/// The connection is closed if a ping is not acknowledged within this time.
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Large enough that a page of objects does not wait for window updates. It is also the most that
-/// is buffered for a watch that the caller does not read.
+/// HTTP/2 stream window, large enough that a page of objects does not wait for window updates. It also limits the data
+/// buffered for a watch that the caller does not read.
 const STREAM_WINDOW_BYTES: u32 = 1024 * 1024;
-/// Unread data holds the connection window. It covers the windows of all 1,000 streams that a
-/// server allows, so that unread watches cannot block other calls.
+/// HTTP/2 connection window. Unread data counts against it, so it covers the windows of all 1,000 streams that a server
+/// allows. Unread watches then cannot block other calls.
 const CONNECTION_WINDOW_BYTES: u32 = 1024 * STREAM_WINDOW_BYTES;
 
-/// A connection to a server before TLS.
+/// A transport stream to a server, below TLS.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Stream for T {}
 
 pub type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
-/// Connects to `host:port`.
+/// A function that connects to `host:port`.
 pub type Dialer = Arc<dyn Fn(String) -> BoxFuture<io::Result<Box<dyn Stream>>> + Send + Sync>;
 
-/// Dials over TCP.
+/// Returns a dialer that uses TCP.
 pub fn tcp_dialer() -> Dialer {
     Arc::new(|address| {
         Box::pin(async move {
@@ -52,7 +52,7 @@ pub fn tcp_dialer() -> Dialer {
     })
 }
 
-/// A connection could not be made, so nothing was sent on it.
+/// A failure to connect, which implies that no request was sent.
 #[derive(Debug)]
 pub(crate) struct DialError(String);
 
@@ -64,12 +64,12 @@ impl fmt::Display for DialError {
 
 impl std::error::Error for DialError {}
 
-/// Whether an error's chain says that no connection could be made.
+/// Returns true if the error chain shows that the request was never sent.
 pub(crate) fn was_not_sent(error: &(dyn std::error::Error + 'static)) -> bool {
     let mut current = Some(error);
     while let Some(error) = current {
         if error.downcast_ref::<DialError>().is_some()
-            // The connection closed before the request was put on it.
+            // The connection closed before the request was written.
             || error.downcast_ref::<hyper::Error>().is_some_and(hyper::Error::is_canceled)
         {
             return true;
@@ -86,13 +86,13 @@ pub(crate) struct Connector {
     address: String,
 }
 
-/// The host part of `host:port`, also for `[v6]:port`.
+/// Returns the host of `host:port` or `[v6]:port`.
 fn host(address: &str) -> &str {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     host.trim_start_matches('[').trim_end_matches(']')
 }
 
-/// Whose certificate a server at `host:port` has to show.
+/// Returns the name that the certificate of the server at `host:port` must have.
 pub(crate) fn server_name(address: &str) -> Result<ServerName<'static>, InvalidDnsNameError> {
     ServerName::try_from(host(address).to_owned())
 }
@@ -133,13 +133,13 @@ impl tower_service::Service<Uri> for Connector {
     }
 }
 
-/// A channel to one server: it connects when first used, and again when its connection broke.
+/// Returns a channel to one server. It connects on first use and reconnects after a failure.
 pub(crate) fn channel(
     address: &str,
     tls: Arc<rustls::ClientConfig>,
     dialer: Dialer,
 ) -> Result<Channel, tonic::transport::Error> {
-    // TLS is the connector's business; only the request's scheme says https.
+    // The connector handles TLS, so only the request's scheme is `https`.
     let endpoint = Endpoint::from_shared(format!("http://{address}"))?;
     let origin = format!("https://{address}").parse().ok();
     let endpoint = match origin {

@@ -1,18 +1,18 @@
-//! Why a call failed, and what the caller may conclude from it.
+//! Client errors, classified by whether the request may have been executed.
 
 use tonic::Code;
 use trireme_model::status::Status;
 
-/// Metadata entry in which servers carry the Kubernetes Status, as JSON.
+/// gRPC metadata key under which servers return the Kubernetes `Status`, as JSON.
 pub const STATUS_METADATA: &str = "trireme-status-bin";
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The API refused, in Kubernetes' words.
+    /// The API server rejected the request with a Kubernetes `Status`.
     #[error(transparent)]
     Status(Status),
 
-    /// No server took the request before the deadline; it was certainly not carried out.
+    /// No server accepted the request before the deadline. It was certainly not executed.
     #[error("{operation}: none of the servers {servers} accepted the request: {cause}")]
     Unreachable {
         operation: String,
@@ -20,7 +20,7 @@ pub enum Error {
         cause: String,
     },
 
-    /// The request was sent and its answer never came: it may or may not have been carried out.
+    /// The request was sent but no response arrived. It may or may not have been executed.
     #[error("{operation}: no response from {server}: {cause}")]
     Lost {
         operation: String,
@@ -28,7 +28,7 @@ pub enum Error {
         cause: String,
     },
 
-    /// The server answered something that is no object, or a gRPC error without a Status.
+    /// The server returned a malformed response, or a gRPC error without a `Status`.
     #[error("{operation}: {server} returned {code:?}: {message}")]
     Protocol {
         operation: String,
@@ -37,13 +37,13 @@ pub enum Error {
         message: String,
     },
 
-    /// What was asked cannot be asked.
+    /// The request is invalid or could not be prepared.
     #[error("{0}")]
     Request(String),
 }
 
 impl Error {
-    /// The Kubernetes Status, when the API refused with one.
+    /// Returns the Kubernetes `Status` if the API server rejected the request with one.
     pub fn status(&self) -> Option<&Status> {
         match self {
             Error::Status(status) => Some(status),
@@ -63,7 +63,7 @@ impl Error {
         self.has_code(404)
     }
 
-    /// A precondition failed: read again, decide again.
+    /// Returns true if a precondition failed. Read the object again before retrying.
     pub fn is_conflict(&self) -> bool {
         self.has_reason("Conflict")
     }
@@ -80,22 +80,23 @@ impl Error {
         self.has_code(403)
     }
 
-    /// The revision or continue token asked for is gone: list again.
+    /// Returns true if the requested revision or continue token has expired. List again.
     pub fn is_gone(&self) -> bool {
         self.has_code(410)
     }
 
-    /// The server is of a release that has no such call.
+    /// Returns true if the server's release does not implement this call.
     pub fn is_unknown_call(&self) -> bool {
         matches!(self, Error::Protocol { code, .. } if *code == Code::Unimplemented)
     }
 
-    /// Nobody knows whether the request was carried out: read again, or repeat what does no harm twice.
+    /// Returns true if the request may or may not have been executed. Read the object again, or retry if the request is
+    /// idempotent.
     pub fn is_outcome_unknown(&self) -> bool {
         matches!(self, Error::Lost { .. }) || self.has_code(504)
     }
 
-    /// Nothing was decided about the request, so the same request may be made again later.
+    /// Returns true if the request was not processed and can be retried later.
     pub fn is_transient(&self) -> bool {
         match self {
             Error::Unreachable { .. } => true,
@@ -105,7 +106,7 @@ impl Error {
     }
 }
 
-/// The Kubernetes Status inside a gRPC error.
+/// Extracts the Kubernetes `Status` from a gRPC error.
 pub(crate) fn status_of(error: &tonic::Status) -> Option<Status> {
     let bytes = error.metadata().get_bin(STATUS_METADATA)?.to_bytes().ok()?;
     let value = serde_json::from_slice(&bytes).ok()?;

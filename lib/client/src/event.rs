@@ -1,8 +1,7 @@
-//! Events: what happened to an object, for people, with repeats counted instead of repeated.
+//! Event recorder with deduplication and rate limiting, like client-go's `EventCorrelator`.
 //!
-//! As client-go's correlator does: the same words about the same object count up on the first event, and an object
-//! may cause a burst of events and then one every five minutes. Events are advice: who records one never
-//! waits, and what there is no room for is dropped.
+//! A repeated event increments the count of the first one. Each object may cause a burst of events, and then one every
+//! five minutes. Events are best-effort: recording never blocks, and events are dropped if the queue is full.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -13,38 +12,38 @@ use trireme_model::{kinds, meta};
 
 use crate::{Client, PatchType};
 
-/// Events that wait to be written; a process whose API is away must not grow for them.
+/// Capacity of the event queue. It bounds memory use while the API is unavailable.
 const QUEUE_CAPACITY: usize = 1024;
-/// Events, and objects, remembered: client-go's number.
+/// Maximum number of events and objects in the caches, as in client-go.
 const MAX_CACHE_ENTRIES: usize = 4096;
-/// New events an object may cause in a burst, and seconds for each further one: client-go's.
+/// Per-object rate limit, as in client-go: the burst size, and below it the seconds per additional event.
 const BURST: u32 = 25;
 const REFILL_INTERVAL_SECONDS: i64 = 300;
-/// Of the object's name in the event's, so that both fit into a name's 253.
+/// Maximum length of the object's name within the event's name, which is limited to 253 characters.
 const MAX_NAME_LENGTH: usize = 230;
 
-/// What is told about one object.
+/// An event about one object.
 #[derive(Clone, Debug)]
 pub struct Event {
-    /// The object, as `involvedObject` of a core/v1 Event has it, with its `name`, `uid` and, where it has one,
+    /// The object, in the format of a core/v1 Event's `involvedObject`: with `name`, `uid` and, if it has one,
     /// `namespace`.
     pub regarding: Value,
     pub warning: bool,
-    /// One word in camel case, for programs.
+    /// Machine-readable reason, in UpperCamelCase.
     pub reason: String,
-    /// A sentence, for people.
+    /// Human-readable description.
     pub message: String,
-    /// Who tells it, such as `kubelet`.
+    /// The reporting component, such as `kubelet`.
     pub component: &'static str,
 }
 
-/// Where events are left.
+/// Queues events for an [`EventWriter`].
 #[derive(Clone)]
 pub struct EventRecorder {
     queue: mpsc::Sender<(Event, Timestamp)>,
 }
 
-/// What writes them.
+/// Writes queued events to the API.
 pub struct EventWriter {
     client: Client,
     host: String,
@@ -64,13 +63,13 @@ struct TokenBucket {
     since: Timestamp,
 }
 
-/// The newest of what was remembered, up to the limit.
+/// A map of bounded size that evicts its oldest entries.
 struct BoundedCache<T> {
     entries: BTreeMap<String, T>,
     order: VecDeque<String>,
 }
 
-/// A recorder, and the writer behind it, for events from `host`.
+/// Creates a recorder and its writer for events from `host`.
 pub fn events(client: Client, host: &str) -> (EventRecorder, EventWriter) {
     let (sender, queue) = mpsc::channel(QUEUE_CAPACITY);
     let writer = EventWriter {
@@ -84,12 +83,12 @@ pub fn events(client: Client, host: &str) -> (EventRecorder, EventWriter) {
 }
 
 impl EventRecorder {
-    /// Leaves an event of now to be written.
+    /// Queues an event with the current time.
     pub fn record(&self, event: Event) {
         self.record_at(event, Timestamp::now());
     }
 
-    /// Leaves an event to be written, of a time that the caller has noted.
+    /// Queues an event with the given time.
     pub fn record_at(&self, event: Event, at: Timestamp) {
         if let Err(mpsc::error::TrySendError::Full((dropped, _))) = self.queue.try_send((event, at))
         {
@@ -102,7 +101,7 @@ impl EventRecorder {
 }
 
 impl EventWriter {
-    /// Writes events until the last recorder is gone.
+    /// Writes events until all recorders are dropped.
     pub async fn run(mut self) {
         while let Some((event, at)) = self.queue.recv().await {
             self.write(event, at).await;
@@ -130,14 +129,14 @@ impl EventWriter {
                 };
                 self.written.insert(identity, written);
             }
-            // A namespace that is going away takes no more events.
+            // This is expected in a terminating namespace, which accepts no new events.
             Err(error) => {
                 tracing::debug!(%error, reason = event.reason, "failed to create an event")
             }
         }
     }
 
-    /// Whether the event was known, so that its count was all there was to write.
+    /// Increments the count of an identical earlier event. Returns false if there is none.
     async fn increment_count(&mut self, identity: &str, time: &str) -> bool {
         let Some(known) = self.written.get_mut(identity) else {
             return false;
@@ -151,7 +150,7 @@ impl EventWriter {
             .await;
         match patched {
             Ok(_) => true,
-            // It has expired: begin again.
+            // The event has expired, so create a new one.
             Err(error) if error.is_not_found() => {
                 self.written.remove(identity);
                 false
@@ -163,7 +162,7 @@ impl EventWriter {
         }
     }
 
-    /// Whether the object may cause another event.
+    /// Takes a token from the object's rate limit. Returns false if none is left.
     fn allow(&mut self, object: &str, now: Timestamp) -> bool {
         if self.budgets.get_mut(object).is_none() {
             let full = TokenBucket {
@@ -179,12 +178,12 @@ impl EventWriter {
 
     fn object(&self, event: &Event, time: &str) -> (String, Value) {
         let text = |field: &str| event.regarding[field].as_str().unwrap_or_default();
-        // Those about what is in no namespace are in `default`, as Kubernetes' are.
+        // As in Kubernetes, events about cluster-scoped objects are in `default`.
         let namespace = match text("namespace") {
             "" => "default",
             namespace => namespace,
         };
-        // As Kubernetes names events: by object and time, so that they list in their order.
+        // As in Kubernetes, the name consists of the object's name and the time, so that events list in order.
         let nanoseconds = Timestamp::now().as_nanosecond();
         let object_name: String = text("name").chars().take(MAX_NAME_LENGTH).collect();
         let object = json!({
@@ -206,7 +205,7 @@ impl EventWriter {
     }
 }
 
-/// What makes two events the same: everything but their time and the object's revision.
+/// Returns the deduplication key of an event: everything except its time and the object's resource version.
 fn identity(event: &Event) -> String {
     let mut regarding = event.regarding.clone();
     regarding["resourceVersion"] = Value::Null;

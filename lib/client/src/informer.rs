@@ -1,4 +1,5 @@
-//! Following a kind through server failures: list once, then watch, resuming where a watch broke.
+//! Informer: lists a kind once, then watches it, resuming the watch after server failures. Similar to client-go's
+//! reflector.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,47 +15,48 @@ use crate::client::{Client, ListOptions};
 use crate::error::Error;
 use crate::watch::{WatchEvent, WatchOptions};
 
-/// Changes that wait for the consumer. When it is full the watch is not read on, and a server that
-/// cuts it off for that is resumed from; so a slow consumer costs time, not memory.
+/// Capacity of the change channel. When it is full, the watch is not read; if the server then closes the watch, it is
+/// resumed. A slow consumer therefore costs time, not memory.
 const CHANNEL_CAPACITY: usize = 1024;
 
-/// Pauses between attempts to list or watch again; a watch that delivered something starts over.
+/// Backoff between list or watch attempts. It resets after a watch has delivered an event.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
 
-/// What to follow.
+/// Selects the objects that an informer watches.
 #[derive(Clone, Debug, Default)]
 pub struct InformerOptions {
-    /// `None`: every namespace.
+    /// Namespace to watch; `None` for all namespaces.
     pub namespace: Option<String>,
     pub label_selector: String,
     pub field_selector: String,
 }
 
-/// One step of a kind's history, in the order in which the consumer must take them.
+/// A change to the watched objects. The consumer must process changes in order.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Change {
-    /// The object was added or changed; this is what it is now, without the managers of its fields. Who writes it back
-    /// so leaves the stored ones alone.
+    /// The object was added or modified. This is its current state without `managedFields`; writing it back in that
+    /// form leaves the stored `managedFields` unchanged.
     Upsert(Value),
-    /// The object is gone. When it went between two lists only its `apiVersion`, `kind` and
-    /// `metadata` (`name`, `namespace`, `uid`) are known.
+    /// The object was deleted. If the deletion was detected by a relist, only its `apiVersion`, `kind` and `metadata`
+    /// (`name`, `namespace`, `uid`) are set.
     Delete(Value),
-    /// Every change up to this version has been delivered. The first one means that the list is
-    /// complete; later ones come from bookmarks and new lists. Changes come in the order of their versions,
-    /// also those that a later list found: what is delivered has everything up to its version before it.
+    /// All changes up to this resource version have been delivered. The first `Progress` marks the end of the initial
+    /// list; later ones come from bookmarks and relists.
+    ///
+    /// Changes are delivered in resource version order, including those found by a relist, so each one is preceded by
+    /// all earlier changes.
     Progress { resource_version: String },
 }
 
-/// Where an informer stands.
+/// The progress of an informer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Position {
     synced: bool,
     resource_version: String,
 }
 
-/// Follows one kind in a task of its own, which ends when this is dropped or the consumer's end of
-/// the channel is.
+/// Watches one kind in a background task, which stops when this handle or the channel's receiver is dropped.
 pub struct Informer {
     kind: Kind,
     position: watch::Receiver<Position>,
@@ -62,7 +64,7 @@ pub struct Informer {
 }
 
 impl Informer {
-    /// Starts to follow; changes come out of the returned channel.
+    /// Starts the informer and returns it with the channel of changes.
     pub fn start(
         client: Client,
         kind: &Kind,
@@ -90,7 +92,7 @@ impl Informer {
         &self.kind
     }
 
-    /// Whether a whole list has gone into the channel.
+    /// Returns true once a complete list has been sent to the channel.
     pub fn synced(&self) -> bool {
         self.position.borrow().synced
     }
@@ -98,26 +100,25 @@ impl Informer {
     /// Waits for [`Informer::synced`]. The channel must be read meanwhile.
     pub async fn wait_synced(&self) {
         let mut position = self.position.clone();
-        // An error means that the task ended: nothing will ever be synced, and the caller sees
-        // the channel's end.
+        // An error means that the task has exited. It will never sync, and the caller sees the channel close.
         let _ = position.wait_for(|position| position.synced).await;
     }
 
-    /// Everything up to this version has gone into the channel; empty before the first list.
+    /// Returns the resource version up to which all changes have been sent to the channel; empty before the first list.
     pub fn resource_version(&self) -> String {
         self.position.borrow().resource_version.clone()
     }
 
-    /// Waits until the task has ended by itself, as it does when the channel's receiver is dropped.
+    /// Waits until the task exits by itself, which happens when the channel's receiver is dropped.
     pub async fn finished(mut self) {
-        // It cannot panic on input, and only `stop` and `drop` cancel it.
+        // The task does not panic on any input, and only `stop` and `drop` cancel it.
         let _ = (&mut self.task).await;
     }
 
-    /// Ends the task and waits for that.
+    /// Stops the task and waits for it to exit.
     pub async fn stop(mut self) {
         self.task.abort();
-        // Cancelled, as asked.
+        // The only possible error is the requested cancellation.
         let _ = (&mut self.task).await;
     }
 }
@@ -128,7 +129,7 @@ impl Drop for Informer {
     }
 }
 
-/// Uid and version of an object that the consumer has.
+/// UID and resource version of an object that was delivered to the consumer.
 struct ObjectVersion {
     uid: String,
     resource_version: String,
@@ -140,19 +141,19 @@ struct Reflector {
     options: InformerOptions,
     changes: mpsc::Sender<Change>,
     position: watch::Sender<Position>,
-    /// By namespace and name; needed to find out after a new list what is gone.
+    /// Delivered objects by namespace and name, used to detect deletions after a relist.
     known: BTreeMap<(String, String), ObjectVersion>,
 }
 
-/// Why following stopped for now.
+/// The reason why a list or watch stopped.
 enum StopReason {
-    /// The consumer is gone.
+    /// The consumer dropped its receiver.
     Closed,
-    /// The revision is gone: list again.
+    /// The revision was compacted, so a relist is needed.
     Expired,
-    /// The watch broke: resume it.
+    /// The watch failed and must be resumed.
     Broken(Error),
-    /// The watch ended in order: resume it.
+    /// The server closed the watch normally, and it must be resumed.
     Ended,
 }
 
@@ -169,7 +170,7 @@ fn key(object: &Value) -> (String, String) {
     )
 }
 
-/// A pause of `back_off`, up to half of it less, so that many clients do not return at once.
+/// Sleeps for 50 to 100 % of `backoff`, then doubles it. The jitter keeps clients from reconnecting simultaneously.
 async fn sleep_with_backoff(backoff: &mut Duration) {
     let jittered = backoff.mul_f64(rand::rng().random_range(0.5..1.0));
     *backoff = (*backoff * 2).min(MAX_BACKOFF);
@@ -234,7 +235,8 @@ impl Reflector {
             })?;
         let mut previous = std::mem::take(&mut self.known);
         let mut items = list.items;
-        // Whoever waits for the version of a change of its own takes a greater one for that.
+        // Deliver in resource version order: a consumer that waits for its own write treats any greater version as
+        // proof of having seen it.
         items.sort_by_key(|object| meta::resource_version(object).parse::<u64>().unwrap_or(0));
         let listed: BTreeSet<_> = items.iter().map(key).collect();
         let was_deleted = |(key, _): &(&(String, String), &ObjectVersion)| !listed.contains(*key);
@@ -252,7 +254,7 @@ impl Reflector {
             if let Some(before) = &before
                 && before.uid != now.uid
             {
-                // Deleted and made anew: the consumer must see that it is another object.
+                // The object was deleted and recreated. The consumer must see that it is a different object.
                 self.changes.send(self.tombstone(&key, before)).await?;
             }
             let same = before.is_some_and(|before| {
@@ -292,7 +294,7 @@ impl Reflector {
         Ok(())
     }
 
-    /// Watches from where the informer stands until something ends it.
+    /// Watches from the current position until the watch stops.
     async fn watch(&mut self, delivered: &mut bool) -> StopReason {
         let options = WatchOptions {
             namespace: self.options.namespace.clone(),

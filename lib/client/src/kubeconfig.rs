@@ -33,7 +33,7 @@ pub use credentials::Credentials;
 pub use error::KubeconfigError;
 use file::{Cluster, Context, Entry, User};
 
-/// Where the kubelet mounts a pod's service account.
+/// Directory in which the kubelet mounts a pod's service account credentials.
 const SERVICE_ACCOUNT_DIRECTORY: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
 /// The contents of one kubeconfig file, or of several merged ones.

@@ -1,19 +1,17 @@
-//! A client of Trireme's gRPC API (`trireme.v1`), for node agents, controllers and the command
-//! line.
+//! Client for Trireme's gRPC API (`trireme.v1`), used by node agents, controllers and the CLI.
 //!
-//! In: the addresses of all servers, a TLS identity, and JSON objects named by a
-//! [`Kind`](trireme_model::kinds::Kind). Out: JSON objects, typed errors that carry Kubernetes'
-//! Status, watches, and [`Informer`]s that follow a kind through server failures.
+//! It takes server addresses, a TLS identity and JSON objects identified by a [`Kind`](trireme_model::kinds::Kind). It
+//! returns JSON objects, typed errors that carry a Kubernetes `Status`, watches, and [`Informer`]s that resume after
+//! server failures.
 //!
-//! Invariants: a call ends by its deadline; a write that may have reached a server is never sent
-//! again behind the caller's back ([`Error::Lost`] says so instead); an informer never delivers a
-//! change twice or skips one, except that what happens between two lists is delivered as its
-//! outcome.
+//! Invariants: every call completes by its deadline. A write that may have reached a server is never silently resent;
+//! [`Error::Lost`] is returned instead. An informer never duplicates or skips a change, except that the changes between
+//! two lists are delivered as their net result.
 //!
-//! A [`Client`] tracks the cluster's members and leaves a server that loses quorum; [`Client::with_state_file`] keeps the
-//! member list across restarts.
+//! A [`Client`] tracks the cluster's members and fails over from a server that loses quorum.
+//! [`Client::with_state_file`] keeps the member list across restarts.
 //!
-//! Deliberately absent: caching of reads, and the REST form of the API.
+//! Read caching and the REST API are deliberately out of scope.
 
 #![forbid(unsafe_code)]
 

@@ -28,18 +28,18 @@ use crate::v1;
 use crate::v1::members_client::MembersClient;
 use crate::v1::resources_client::ResourcesClient;
 
-/// Head start of each address over the next in a search, so that a failover usually opens only one connection.
+/// Delay between the connection attempts to successive addresses, so that a failover usually opens only one connection.
 const SEARCH_STAGGER: Duration = Duration::from_millis(500);
 /// Backoff between connection attempts to one address. The maximum bounds the TLS handshakes of thousands of clients that
 /// wait for a quorum.
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
-/// Pause between requests to a server that lacks the `Members` service.
+/// Poll interval for a server that lacks the `Members` service.
 const LEGACY_POLL_INTERVAL: Duration = Duration::from_secs(10);
-/// Pause after a failure to save the server list, for example on a full disk.
+/// Delay after a failure to save the server list, for example on a full disk.
 const SAVE_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
-/// How a client tracks members.
+/// Settings for member tracking.
 #[derive(Clone, Default)]
 pub(crate) struct Tracking {
     /// Whether to poll the `kubernetes` Endpoints on servers that lack the `Members` service.
@@ -119,8 +119,8 @@ impl Client {
         self.servers.pool.known.subscribe()
     }
 
-    /// Moves later calls, and the watches, to another server because the current one responds too slowly. Pending calls
-    /// continue. A server that reports quorum is left at most once in 30 seconds.
+    /// Moves later calls and all watches to another server because the current one is too slow. Pending calls continue.
+    /// The client fails over from a server that reports quorum at most once in 30 seconds.
     pub fn fail_over(&self) {
         let pool = &self.servers.pool;
         if let Ok(connection) = pool.first(Scope::Cluster) {
@@ -221,7 +221,7 @@ async fn until_quorum(
     }
 }
 
-/// Uses a server until it loses quorum, fails, or is left for being slow.
+/// Uses a server until it loses quorum, fails, or is found to be too slow.
 async fn use_server(pool: &Pool, (mut probe, mut members): (Probe, Members)) {
     let connection = probe.connection.clone();
     let server = connection.address.as_str();
@@ -275,7 +275,7 @@ enum Report {
     Failed,
 }
 
-/// The reports of the server behind one connection.
+/// Receives the quorum and membership reports of the server behind one connection.
 struct Probe {
     connection: Arc<Connection>,
     poll_legacy: bool,
@@ -325,7 +325,7 @@ impl Probe {
                     Err(Code::Unimplemented) if self.poll_legacy => {
                         return read_endpoints(channel).await;
                     }
-                    // An older server rejects an anonymous call before it looks for the service.
+                    // An older server rejects an anonymous call before it checks whether the service exists.
                     Err(Code::Unimplemented | Code::Unauthenticated) => return Report::Unsupported,
                     Err(_) => return Report::Failed,
                 }

@@ -1,4 +1,4 @@
-//! The mesh: what its members have, and what their requests would meet.
+//! Mesh calls: the xDS status of proxies, and route explanations.
 
 use futures_util::future::BoxFuture;
 
@@ -10,7 +10,7 @@ use crate::pool::Scope;
 use crate::v1;
 use crate::v1::mesh_client::MeshClient;
 
-/// Thousands of workloads with the words of their refusals.
+/// Maximum message size, enough for thousands of workloads with their NACK messages.
 const MAX_MESSAGE_BYTES: usize = 64 * 1024 * 1024;
 
 fn mesh(channel: Channel) -> MeshClient<Channel> {
@@ -18,7 +18,7 @@ fn mesh(channel: Channel) -> MeshClient<Channel> {
 }
 
 impl Client {
-    /// Connected workloads of every server, or of the one that answers.
+    /// Returns the workloads that are connected to all servers, or only to the responding one.
     pub fn mesh_status(
         &self,
         only_this_server: bool,
@@ -39,7 +39,7 @@ impl Client {
         })
     }
 
-    /// What a request would meet.
+    /// Explains how the mesh would route a request.
     pub fn explain_route(
         &self,
         message: v1::ExplainRouteRequest,

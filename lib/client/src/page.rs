@@ -1,4 +1,4 @@
-//! Documents that servers have at a path of their own, such as the dashboard's answers.
+//! Plain HTTP GET requests for non-resource paths, such as the dashboard's query endpoints.
 
 use std::future::poll_fn;
 
@@ -13,7 +13,7 @@ use crate::call::Repeat;
 use crate::client::Client;
 use crate::error::Error;
 
-/// As much as the largest message of gRPC.
+/// Maximum response size, the same as for gRPC messages.
 const MAX_BODY_BYTES: usize = 64 * 1024 * 1024;
 
 async fn fetch(
@@ -28,7 +28,7 @@ async fn fetch(
 }
 
 impl Client {
-    /// What the first server that answers has at a path, which may have a query.
+    /// Gets `path`, which may include a query string, from the first server that responds, and returns the body.
     pub fn page<'a>(&'a self, path: &'a str) -> BoxFuture<'a, Result<Bytes, Error>> {
         Box::pin(async move {
             let operation = path.split('?').next().unwrap_or(path);

@@ -1,4 +1,4 @@
-//! The connections of one client, and the choice of the server for each attempt.
+//! Connection pool of a client, and the selection of a server for each attempt.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,8 +13,8 @@ use trireme_atomic_file::KnownServers;
 use crate::connect::{self, Dialer};
 use crate::error::Error;
 
-/// A server that reports quorum is left for being slow at most this often. In an overloaded cluster every server is slow,
-/// and each move costs a TLS handshake and restarts the client's watches.
+/// Minimum interval between failovers from a slow server that reports quorum. In an overloaded cluster every server is
+/// slow, and each failover costs a TLS handshake and restarts the client's watches.
 const MIN_SUSPICION_INTERVAL: Duration = Duration::from_secs(30);
 
 /// A lazily established connection to one address.
@@ -48,13 +48,13 @@ pub(crate) struct Pool {
 }
 
 struct State {
-    /// Where calls start while no connection is confirmed.
+    /// The address at which calls start while no connection is confirmed.
     preferred: String,
     connections: BTreeMap<String, Arc<Connection>>,
     suspected: Option<Instant>,
 }
 
-/// An append-only list of the addresses that [`Pool::preferred`] has lent out.
+/// Append-only list that owns the addresses that [`Pool::preferred`] has returned by reference.
 struct Name {
     address: String,
     next: OnceLock<Box<Name>>,
@@ -90,7 +90,7 @@ impl Pool {
             }),
             names: OnceLock::new(),
         };
-        // Rejects malformed addresses now rather than at the first call.
+        // Reject malformed addresses here rather than at the first call.
         for address in &pool.configured {
             pool.connection(address)?;
         }
@@ -233,7 +233,7 @@ impl Pool {
         }
     }
 
-    /// Leaves a server that did not respond in time, even if it reports quorum.
+    /// Fails over from a server that did not respond in time, even if it reports quorum.
     pub fn suspect(&self, connection: &Arc<Connection>) {
         if let Some(confirmed) = self.current(Scope::Cluster) {
             let mut state = self.state();

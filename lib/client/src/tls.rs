@@ -1,4 +1,4 @@
-//! Who the client trusts and who it is: the cluster's CA, or before joining only that CA's hash.
+//! TLS client configuration: trusts the cluster CA or, before joining, only the CA with a pinned hash.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use sha2::{Digest, Sha256};
 use tokio::sync::watch;
 use trireme_identity::{AuthorityError, Credential, ReloadableCertificate, TrustStore};
 
-/// What a server gets to hear that belongs to another cluster than the token.
+/// Error text for a server that belongs to another cluster than the join token.
 pub(crate) const OTHER_CLUSTER: &str = "the server does not present the CA that the join token names: \
      wrong server, or a token of another cluster";
 
@@ -28,7 +28,8 @@ pub enum TlsError {
     Identity(#[from] AuthorityError),
 }
 
-/// Trusts the CA; shows a client certificate where one is given (certificate chain, key; PEM).
+/// Returns a configuration that trusts the CA and presents `identity` (certificate chain and key, in PEM) if it is
+/// given.
 pub fn client_config(
     ca_pem: &str,
     identity: Option<(&str, &str)>,
@@ -39,12 +40,12 @@ pub fn client_config(
             key_pem: key.to_owned(),
         })
     });
-    // An empty file would otherwise be said to be no authority.
+    // Check this first, so that an empty file gets a specific error message.
     certificates("CA certificate", ca_pem)?;
     config(TrustStore::of(ca_pem)?, identity.transpose()?)
 }
 
-/// Believes whom the process believes at the time, and shows a certificate that may be renewed meanwhile.
+/// Returns a configuration whose trust roots and client certificate can be reloaded while it is in use.
 pub fn live_config(
     trust: Arc<TrustStore>,
     identity: Arc<ReloadableCertificate>,
@@ -68,9 +69,10 @@ fn config(
     Ok(config)
 }
 
-/// Trusts exactly the CA whose certificate (DER) has this SHA-256: for joining, when that hash in
-/// the token is all that is known. Servers must send the CA certificate behind their own. Also tells which
-/// have shown another CA.
+/// Returns a configuration that only trusts the CA whose DER certificate has this SHA-256 hash. It is used for joining,
+/// when only the hash in the token is known. Servers must include the CA certificate in their chain.
+///
+/// The receiver lists the servers that have presented another CA.
 pub fn pinned_config(
     ca_sha256: [u8; 32],
 ) -> Result<(ClientConfig, watch::Receiver<Vec<ServerName<'static>>>), TlsError> {
@@ -90,7 +92,7 @@ pub fn pinned_config(
     Ok((config, receiver))
 }
 
-/// SHA-256 of the first certificate in a PEM text, over its DER form: what tokens pin.
+/// Returns the SHA-256 hash of the DER encoding of the first certificate in `pem`. Join tokens pin this value.
 pub fn certificate_sha256(pem: &str) -> Result<[u8; 32], TlsError> {
     let certificates = certificates("CA certificate", pem)?;
     let first = certificates
@@ -112,13 +114,13 @@ fn certificates(what: &'static str, pem: &str) -> Result<Vec<CertificateDer<'sta
     Ok(certificates)
 }
 
-/// Accepts a chain that holds the pinned CA and that verifies with it as the only root: names,
-/// validity and signatures are checked as always.
+/// Accepts a chain that contains the pinned CA and verifies with it as the only root. Names, validity and signatures
+/// are checked as usual.
 #[derive(Debug)]
 struct PinnedVerifier {
     ca_sha256: [u8; 32],
     provider: Arc<CryptoProvider>,
-    /// Servers with another CA.
+    /// Servers that have presented another CA.
     foreign_servers: watch::Sender<Vec<ServerName<'static>>>,
 }
 

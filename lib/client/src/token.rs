@@ -1,6 +1,6 @@
-//! Join tokens: a secret, and the hash of the CA that the joining machine must meet.
+//! Join tokens: a secret, and the hash of the CA that the joining machine expects.
 //!
-//! Text form: `tr1.<base64url secret>.<hex SHA-256 of the CA certificate in DER>`.
+//! Format: `tr1.<base64url secret>.<hex SHA-256 of the CA certificate in DER>`.
 
 use std::fmt;
 use std::str::FromStr;
@@ -10,7 +10,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
 const VERSION: &str = "tr1";
 
-/// A token as `trireme server --bootstrap` prints it.
+/// A join token, as printed by `trireme server --bootstrap`.
 #[derive(Clone, PartialEq, Eq)]
 pub struct JoinToken {
     secret: Vec<u8>,
@@ -40,7 +40,7 @@ impl JoinToken {
         &self.secret
     }
 
-    /// SHA-256 of the CA certificate (DER) that servers must present.
+    /// Returns the SHA-256 hash of the CA certificate (DER) that servers must present.
     pub fn ca_sha256(&self) -> &[u8; 32] {
         &self.ca_sha256
     }
@@ -71,7 +71,7 @@ impl FromStr for JoinToken {
 }
 
 impl fmt::Display for JoinToken {
-    /// The whole token, secret included.
+    /// Formats the complete token, including the secret.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let secret = URL_SAFE_NO_PAD.encode(&self.secret);
         write!(f, "{VERSION}.{secret}.{}", hex::encode(self.ca_sha256))
@@ -79,7 +79,7 @@ impl fmt::Display for JoinToken {
 }
 
 impl fmt::Debug for JoinToken {
-    /// Without the secret, so that logs may hold it.
+    /// Omits the secret, so that the token can be logged.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "JoinToken(ca {})", hex::encode(self.ca_sha256))
     }

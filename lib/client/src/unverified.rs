@@ -1,4 +1,5 @@
-//! TLS to whoever answers: for questions whose answers nobody relies on, as whether a server or a container is there.
+//! TLS without server verification, for requests whose response need not be authentic, such as health checks of servers
+//! and containers.
 
 use std::sync::Arc;
 
@@ -7,7 +8,7 @@ use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signat
 use rustls::{ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
-/// A client that takes any certificate, and shows none.
+/// Returns a configuration that accepts any server certificate and presents no client certificate.
 pub fn unverified_config() -> Result<ClientConfig, Error> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     Ok(ClientConfig::builder_with_provider(provider.clone())

@@ -1,4 +1,4 @@
-//! A watch on one server: a stream of changes until that server or the caller ends it.
+//! A watch on one server: a stream of events that lasts until the server or the caller closes it.
 
 use std::sync::Arc;
 
@@ -16,11 +16,11 @@ use crate::v1;
 
 #[derive(Clone, Debug, Default)]
 pub struct WatchOptions {
-    /// `None`: every namespace.
+    /// Namespace to watch; `None` for all namespaces.
     pub namespace: Option<String>,
     pub label_selector: String,
     pub field_selector: String,
-    /// Changes after this version. Empty: first every object that exists, as added.
+    /// Deliver changes after this version. If empty, the watch starts with an `Added` event for every existing object.
     pub resource_version: String,
     pub bookmarks: bool,
 }
@@ -29,9 +29,9 @@ pub struct WatchOptions {
 pub enum WatchEvent {
     Added(Value),
     Modified(Value),
-    /// The object as it was last; its `resourceVersion` is the deletion's.
+    /// The object's last state, with the `resourceVersion` of its deletion.
     Deleted(Value),
-    /// Nothing up to this object's `resourceVersion` is outstanding.
+    /// All changes up to this object's `resourceVersion` have been delivered.
     Bookmark(Value),
 }
 
@@ -62,7 +62,7 @@ pub(crate) async fn open(
     let (stream, connection) = client
         .servers
         .call_in(Scope::Cluster, &operation, Repeat::Safe, |channel, _| {
-            // No deadline in the request: it would end the stream.
+            // Set no deadline on the request, because it would cut off the stream.
             let request = tonic::Request::new(message.clone());
             async move { resources(channel).watch(request).await }
         })
@@ -75,8 +75,8 @@ pub(crate) async fn open(
     })
 }
 
-/// Completes when the client moves to a connection other than `own`. Only the client's current server is monitored: on any
-/// other, a watch could go silent unnoticed.
+/// Completes when the client moves to a connection other than `own`. Only the client's current server is monitored, so
+/// a watch on any other could stall unnoticed.
 async fn moved(confirmed: &mut watch::Receiver<Option<Arc<Connection>>>, own: &Arc<Connection>) {
     while confirmed.changed().await.is_ok() {
         let current = confirmed.borrow_and_update().clone();
@@ -88,7 +88,7 @@ async fn moved(confirmed: &mut watch::Receiver<Option<Arc<Connection>>>, own: &A
 }
 
 impl Watch {
-    /// The next event; `None` when the watch ended normally: on a timeout, a shutdown or a move to another server.
+    /// Returns the next event, or `None` if the watch ended normally: after a timeout, a shutdown or a failover.
     pub async fn next(&mut self) -> Option<Result<WatchEvent, Error>> {
         self.next_with(|json| serde_json::from_slice(json)).await
     }
@@ -134,7 +134,7 @@ impl Watch {
                         || Status::internal("the watch returned an error that is not a Status"),
                     )))
                 }
-                // A kind of event of a newer server; it carries no change.
+                // Skip event types of newer servers; they carry no change.
                 v1::watch_event::Type::Unspecified => continue,
             });
         }

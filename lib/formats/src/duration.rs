@@ -1,13 +1,13 @@
-//! Lengths of time as Istio's users write them.
+//! Durations in the format that Istio resources use.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// A length of time, never negative. Reads what Go's `time.ParseDuration` reads (`5s`, `1h2m`, `25ms`, `1.5s`), which
-/// includes protobuf's JSON form; writes protobuf's JSON form (`1.500s`).
+/// A non-negative duration. Parses the syntax of Go's `time.ParseDuration` (`5s`, `1h2m`, `25ms`, `1.5s`), which
+/// includes the protobuf JSON format, and serializes to the protobuf JSON format (`1.500s`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Duration(pub core::time::Duration);
 
-/// Why a text is no duration.
+/// An error from parsing a duration.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DurationError {
     #[error("time: invalid duration {0:?}")]
@@ -16,7 +16,7 @@ pub enum DurationError {
     MissingUnit(String),
     #[error("time: unknown unit {unit:?} in duration {text:?}")]
     UnknownUnit { text: String, unit: String },
-    /// Over the 292 years that Go's durations hold.
+    /// The value exceeds the maximum Go duration, about 292 years.
     #[error("time: invalid duration {0:?}: too long")]
     TooLong(String),
     #[error("duration {0:?} must not be negative")]
@@ -100,7 +100,8 @@ impl std::str::FromStr for Duration {
                 }
             };
             let too_long = || DurationError::TooLong(text.to_owned());
-            /// Eighteen digits hold 292 years in nanoseconds' units; what follows a point beyond them is nothing.
+            /// Maximum digits in each part of a number. A longer integer part is rejected as too long, and further
+            /// fractional digits are ignored.
             const MAX_DIGITS: usize = 18;
             let whole = whole.trim_start_matches('0');
             if whole.len() > MAX_DIGITS {

@@ -1,6 +1,6 @@
-//! Names, labels, ports and addresses: what may be written there, in the words of Kubernetes' validation.
+//! Validation of names, labels, ports and IP addresses, with the error messages of Kubernetes.
 //!
-//! Each function answers every complaint there is; an empty answer means the text is valid.
+//! Each function returns all validation errors. An empty result means that the string is valid.
 
 use std::sync::OnceLock;
 
@@ -16,7 +16,7 @@ const LABEL_VALUE_FORMAT: &str = "(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?";
 const CONFIG_KEY_FORMAT: &str = "[-._a-zA-Z0-9]+";
 const PERCENT_FORMAT: &str = "[0-9]+%";
 
-/// Compiles the format once, anchored at both ends.
+/// Matches a string against a regular expression that is anchored at both ends and compiled once.
 macro_rules! matches_format {
     ($format:expr, $text:expr) => {{
         static PATTERN: OnceLock<Option<Regex>> = OnceLock::new();
@@ -47,7 +47,7 @@ fn too_long(limit_bytes: usize) -> String {
     format!("must be no more than {limit_bytes} bytes")
 }
 
-/// RFC 1123 label: names of namespaces, containers, volumes.
+/// Validates an RFC 1123 label, as used for namespace, container and volume names.
 pub fn label(text: &str) -> Vec<String> {
     let mut errors = Vec::new();
     if text.len() > LABEL_MAX_BYTES {
@@ -61,7 +61,7 @@ pub fn label(text: &str) -> Vec<String> {
     errors
 }
 
-/// RFC 1123 subdomain: names of most objects.
+/// Validates an RFC 1123 subdomain, as used for most object names.
 pub fn subdomain(text: &str) -> Vec<String> {
     let mut errors = Vec::new();
     if text.len() > SUBDOMAIN_MAX_BYTES {
@@ -75,7 +75,7 @@ pub fn subdomain(text: &str) -> Vec<String> {
     errors
 }
 
-/// All names of one more part below a subdomain: hosts of an Ingress.
+/// Validates a wildcard subdomain such as `*.example.com`, as used for Ingress hosts.
 pub fn wildcard(text: &str) -> Vec<String> {
     let rest = text.strip_prefix("*.");
     if rest.is_some_and(|rest| subdomain(rest).is_empty()) && text.len() <= SUBDOMAIN_MAX_BYTES {
@@ -87,7 +87,7 @@ pub fn wildcard(text: &str) -> Vec<String> {
     vec![explain(message, &format, &["*.example.com"])]
 }
 
-/// RFC 1035 label: names of services.
+/// Validates an RFC 1035 label, as used for Service names.
 pub fn label_1035(text: &str) -> Vec<String> {
     let mut errors = Vec::new();
     if text.len() > LABEL_MAX_BYTES {
@@ -101,7 +101,7 @@ pub fn label_1035(text: &str) -> Vec<String> {
     errors
 }
 
-/// A name that is one segment of a path: RBAC objects.
+/// Validates a name that must be a single URL path segment, as used for RBAC objects.
 pub fn path_segment(text: &str) -> Vec<String> {
     if text == "." || text == ".." {
         return vec![format!("may not be '{text}'")];
@@ -113,7 +113,7 @@ pub fn path_segment(text: &str) -> Vec<String> {
         .collect()
 }
 
-/// A finalizer has a domain, unless it is one of Kubernetes' own.
+/// Validates a finalizer name, which needs a domain prefix unless it is a standard Kubernetes finalizer.
 pub fn finalizer(text: &str) -> Vec<String> {
     let mut errors = qualified(text);
     let standard = matches!(text, "orphan" | "foregroundDeletion" | "kubernetes");
@@ -123,7 +123,7 @@ pub fn finalizer(text: &str) -> Vec<String> {
     errors
 }
 
-/// Keys of labels, annotations, selectors; taints.
+/// Validates a qualified name, as used for label, annotation, selector and taint keys.
 pub fn qualified(text: &str) -> Vec<String> {
     let message = "must consist of alphanumeric characters, '-', '_' or '.', \
                    and must start and end with an alphanumeric character";
@@ -187,7 +187,7 @@ pub fn label_value(text: &str) -> Vec<String> {
     errors
 }
 
-/// Keys of ConfigMaps and Secrets.
+/// Validates a ConfigMap or Secret key.
 pub fn config_key(text: &str) -> Vec<String> {
     let mut errors = Vec::new();
     if text.len() > SUBDOMAIN_MAX_BYTES {
@@ -220,7 +220,7 @@ pub fn environment_name(text: &str) -> Vec<String> {
     vec!["a valid environment variable name must consist only of printable ASCII characters other than '='".to_owned()]
 }
 
-/// IANA service name: names of ports.
+/// Validates a port name, which must be an IANA service name.
 pub fn port_name(text: &str) -> Vec<String> {
     let mut errors = Vec::new();
     if text.len() > 15 {
@@ -261,7 +261,7 @@ pub fn address(text: &str) -> Vec<String> {
     }
 }
 
-/// `25%`, as rolling updates take it.
+/// Validates a percentage such as `25%`, as used in rolling update settings.
 pub fn percent(text: &str) -> Vec<String> {
     if matches_format!(PERCENT_FORMAT, text) {
         return Vec::new();
@@ -270,7 +270,7 @@ pub fn percent(text: &str) -> Vec<String> {
     vec![explain(message, PERCENT_FORMAT, &["1%", "93%"])]
 }
 
-/// A kernel setting as sysctl(8) names it, with dots or slashes: never one that leaves /proc/sys.
+/// Validates a sysctl name, separated by dots or slashes as in sysctl(8). A valid name cannot escape `/proc/sys`.
 pub fn sysctl(text: &str) -> Vec<String> {
     const MAX_BYTES: usize = 253;
     let is_segment = |segment: &str| {
@@ -300,7 +300,7 @@ pub fn http_header(text: &str) -> Vec<String> {
     vec![explain(message, "[-A-Za-z0-9]+", &["X-Header-Name"])]
 }
 
-/// Who is in charge of something: `acme.io/foo`.
+/// Validates a domain-prefixed path such as `acme.io/foo`, as used for controller names.
 pub fn domain_path(text: &str) -> Vec<String> {
     match text.split_once('/') {
         Some((domain, path)) if subdomain(domain).is_empty() && !path.is_empty() => Vec::new(),
@@ -308,7 +308,7 @@ pub fn domain_path(text: &str) -> Vec<String> {
     }
 }
 
-/// A domain that a resolver searches: underscores and a last dot are allowed.
+/// Validates a DNS search domain. Underscores and a trailing dot are allowed.
 pub fn search_domain(text: &str) -> Vec<String> {
     match text {
         "." => Vec::new(),

@@ -1,40 +1,40 @@
-//! Kubernetes quantities (`100m`, `1.5Gi`, `2e3`): exact values and canonical text.
+//! Kubernetes resource quantities (`100m`, `1.5Gi`, `2e3`): exact values and canonical formatting.
 //!
-//! A value is held as a count of billionths, which is the finest step that Kubernetes keeps;
-//! finer input is rounded away from zero, and values are capped at 2^63 - 1 as there.
+//! A value is stored in nano-units, the finest precision that Kubernetes keeps. As in Kubernetes, finer input is
+//! rounded away from zero, and values are capped at 2^63 - 1.
 
 use std::cmp::Ordering;
 use std::fmt;
 use std::str::FromStr;
 
 const NANOS_PER_UNIT: i128 = 1_000_000_000;
-/// Kubernetes caps what it parses at the largest 64-bit integer.
+/// Kubernetes caps parsed values at `i64::MAX`.
 const MAX_NANOS: i128 = (i64::MAX as i128) * NANOS_PER_UNIT;
-/// Digits that a number may have: far beyond any value below the cap, so that hostile input
-/// cannot make the arithmetic below expensive.
+/// Maximum number of digits. It is far more than any value below the cap needs, and keeps hostile input from making the
+/// arithmetic expensive.
 const MAX_DIGITS: usize = 64;
 
-/// How a quantity writes itself.
+/// The notation in which a quantity is formatted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
-    /// `1500m`, `12k`
+    /// Decimal SI suffixes, as in `1500m` or `12k`.
     DecimalSi,
-    /// `12Mi`
+    /// Binary suffixes, as in `12Mi`.
     BinarySi,
-    /// `12e6`
+    /// A decimal exponent, as in `12e6`.
     DecimalExponent,
 }
 
-/// A fixed-point number with the family of suffixes it was written in.
+/// A fixed-point number, with the notation in which it was written.
 ///
-/// Equality and order compare values only: `1` equals `1000m`.
+/// Equality and ordering compare values only: `1` equals `1000m`.
 #[derive(Clone, Copy, Debug)]
 pub struct Quantity {
     nanos: i128,
     format: Format,
 }
 
-/// Why a text is no quantity, in Kubernetes' words.
+/// An error from parsing a quantity. The messages match those of Kubernetes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum QuantityError {
     #[error(
@@ -47,7 +47,7 @@ pub enum QuantityError {
     Numeric,
 }
 
-/// What a suffix multiplies by.
+/// The multiplier that a suffix denotes.
 enum Scale {
     Decimal(i32, Format),
     Binary(u32),
@@ -79,7 +79,7 @@ fn scale(suffix: &str) -> Option<Scale> {
     }
 }
 
-/// `digits` × 10^`exponent` in billionths, rounded away from zero; `None` when over the cap.
+/// Returns `digits` × 10^`exponent` in nano-units, rounded away from zero, or `None` if it is too large.
 fn decimal_nanos(digits: &[u8], exponent: i64) -> Option<i128> {
     let significant: Vec<u8> = digits.iter().copied().skip_while(|d| *d == b'0').collect();
     if significant.is_empty() {
@@ -93,7 +93,7 @@ fn decimal_nanos(digits: &[u8], exponent: i64) -> Option<i128> {
             .unwrap_or(usize::MAX)
             .min(significant.len());
         let (kept, dropped) = significant.split_at(significant.len() - drop);
-        // Shifting by more than all digits still leaves something above zero to round up.
+        // If all digits are shifted out, the nonzero remainder still rounds up.
         (kept, 0, dropped.iter().any(|d| *d != b'0'))
     };
     let mut value: i128 = 0;
@@ -115,13 +115,13 @@ fn decimal_nanos(digits: &[u8], exponent: i64) -> Option<i128> {
 }
 
 impl Quantity {
-    /// Zero, written decimally.
+    /// Zero, in decimal SI notation.
     pub const ZERO: Quantity = Quantity {
         nanos: 0,
         format: Format::DecimalSi,
     };
 
-    /// Reads Kubernetes' text form.
+    /// Parses a quantity in the Kubernetes format.
     pub fn parse(text: &str) -> Result<Quantity, QuantityError> {
         if text.is_empty() {
             return Err(QuantityError::Format);
@@ -156,7 +156,7 @@ impl Quantity {
             ),
             Scale::Binary(bits) => {
                 let nanos = binary_nanos(&digits, fraction.len(), bits).unwrap_or(MAX_NANOS);
-                // Below one there is no binary text that reads back as the same value.
+                // A value below one has no binary notation that parses back to the same value.
                 let format = if nanos > 0 && nanos < NANOS_PER_UNIT {
                     Format::DecimalSi
                 } else {
@@ -172,7 +172,7 @@ impl Quantity {
         })
     }
 
-    /// A whole number of units.
+    /// Creates a quantity from whole units.
     pub fn from_value(value: i64, format: Format) -> Quantity {
         Quantity {
             nanos: i128::from(value) * NANOS_PER_UNIT,
@@ -180,7 +180,7 @@ impl Quantity {
         }
     }
 
-    /// A number of thousandths, as for CPU.
+    /// Creates a quantity from milli-units, such as millicores.
     pub fn from_milli(milli: i64) -> Quantity {
         Quantity {
             nanos: i128::from(milli) * 1_000_000,
@@ -188,7 +188,7 @@ impl Quantity {
         }
     }
 
-    /// A number of billionths, as CPU is measured.
+    /// Creates a quantity from nano-units, such as the nanocores of CPU usage.
     pub fn from_nanos(nanos: u64) -> Quantity {
         Quantity {
             nanos: i128::from(nanos),
@@ -196,17 +196,17 @@ impl Quantity {
         }
     }
 
-    /// Thousandths, rounded up (away from zero).
+    /// Returns the value in milli-units, rounded away from zero.
     pub fn milli(&self) -> i128 {
         divide_away_from_zero(self.nanos, 1_000_000)
     }
 
-    /// Whole units, rounded up (away from zero).
+    /// Returns the value in whole units, rounded away from zero.
     pub fn value(&self) -> i128 {
         divide_away_from_zero(self.nanos, NANOS_PER_UNIT)
     }
 
-    /// Billionths, exactly.
+    /// Returns the exact value in nano-units.
     pub fn nanos(&self) -> i128 {
         self.nanos
     }
@@ -219,7 +219,7 @@ impl Quantity {
         self.nanos < 0
     }
 
-    /// Whether it is a whole number of units (extended resources and counts must be).
+    /// Returns true if the value is an integer, as extended resources and counts must be.
     pub fn is_whole(&self) -> bool {
         self.nanos % NANOS_PER_UNIT == 0
     }
@@ -228,7 +228,7 @@ impl Quantity {
         self.format
     }
 
-    /// The sum, in the first operand's format unless that is zero.
+    /// Returns the sum, in the format of the first operand unless that operand is zero.
     #[allow(
         clippy::should_implement_trait,
         reason = "it saturates, which an operator would hide"
@@ -240,7 +240,7 @@ impl Quantity {
         }
     }
 
-    /// The difference, in the first operand's format unless that is zero.
+    /// Returns the difference, in the format of the first operand unless that operand is zero.
     #[allow(
         clippy::should_implement_trait,
         reason = "it saturates, which an operator would hide"
@@ -261,7 +261,7 @@ impl Quantity {
     }
 }
 
-/// Letters of any suffix, a sign, digits, and nothing after them.
+/// Returns true if `suffix` consists of suffix letters, an optional sign and digits, in that order.
 fn well_formed_suffix(suffix: &str) -> bool {
     let rest =
         suffix.trim_start_matches(['e', 'E', 'i', 'n', 'u', 'm', 'k', 'K', 'M', 'G', 'T', 'P']);
@@ -269,10 +269,10 @@ fn well_formed_suffix(suffix: &str) -> bool {
     rest.bytes().all(|b| b.is_ascii_digit())
 }
 
-/// `digits` with `fraction` of them behind the point, × 2^`bits`, in billionths rounded up.
+/// Returns `digits` × 2^`bits` in nano-units, rounded up. The last `fraction` digits are decimal places.
 fn binary_nanos(digits: &[u8], fraction: usize, bits: u32) -> Option<i128> {
     let mut value: i128 = 0;
-    // Whole part and fraction apart: only the whole part can exceed the cap.
+    // Handle the integer and fractional parts separately, because only the integer part can exceed the cap.
     let (whole, fraction_digits) = digits.split_at(digits.len().saturating_sub(fraction));
     for digit in whole {
         value = value
@@ -288,8 +288,8 @@ fn binary_nanos(digits: &[u8], fraction: usize, bits: u32) -> Option<i128> {
     }
     let mut nanos = value * NANOS_PER_UNIT;
     if !fraction_digits.is_empty() {
-        // 0.ddd × 2^bits × 10^9, by long multiplication from the last digit: each step keeps
-        // value < 2^60 × 10^9 < 2^90, and remembers whether anything was cut off.
+        // Compute 0.ddd × 2^bits × 10^9 by long multiplication from the last digit. Each step keeps the value below
+        // 2^60 × 10^9 < 2^90 and records whether it dropped a remainder.
         let unit = (1i128 << bits) * NANOS_PER_UNIT;
         let mut accumulated: i128 = 0;
         let mut inexact = false;
@@ -313,7 +313,7 @@ fn divide_away_from_zero(value: i128, divisor: i128) -> i128 {
 }
 
 impl fmt::Display for Quantity {
-    /// Kubernetes' canonical form: no fraction, the largest suffix that keeps the value exact.
+    /// Writes the canonical form of Kubernetes: no fraction, and the largest suffix that keeps the value exact.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.nanos == 0 {
             return f.write_str("0");

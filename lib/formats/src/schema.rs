@@ -1,4 +1,4 @@
-//! The formats that a schema can ask of a text, for instance `date-time` or `ipv4`.
+//! Validation of the OpenAPI `format` keyword, such as `date-time` or `ipv4`.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
@@ -6,7 +6,7 @@ use base64::Engine;
 
 use crate::{name, time, uri};
 
-/// Formats of texts that a definition can name, without their dashes.
+/// String formats that a CRD schema can use, with dashes removed.
 const STRING_FORMATS: [&str; 26] = [
     "bsonobjectid",
     "uri",
@@ -36,7 +36,7 @@ const STRING_FORMATS: [&str; 26] = [
     "k8slongname",
 ];
 
-/// Whether a schema's format means anything for values of its type.
+/// Returns true if `format` is supported for the schema type `kind`.
 pub fn is_known(kind: &str, format: &str) -> bool {
     match kind {
         "" | "string" => STRING_FORMATS.contains(&strip_dashes(format).as_str()),
@@ -50,7 +50,7 @@ fn strip_dashes(format: &str) -> String {
     format.replace('-', "")
 }
 
-/// Whether a text has a format. Unknown formats ask for nothing.
+/// Returns true if a string has the given format. An unknown format accepts every string.
 pub fn matches_format(format: &str, text: &str) -> bool {
     match strip_dashes(format).as_str() {
         "bsonobjectid" => text.len() == 24 && hexadecimal(text),
@@ -96,7 +96,7 @@ fn digits(text: &str) -> Vec<u32> {
     text.chars().filter_map(|ch| ch.to_digit(10)).collect()
 }
 
-/// An address, with or without a name before it.
+/// Returns true for an email address, with or without a display name.
 fn email(text: &str) -> bool {
     let address = match text.trim().strip_suffix('>') {
         Some(named) => match named.rsplit_once('<') {
@@ -125,7 +125,7 @@ fn hostname(text: &str) -> bool {
             && !part.ends_with('-')
     };
     let whole = text.len() <= 255 && text.split('.').all(part);
-    // The last part of a name with several is a country or the like, never a number.
+    // The top-level domain of a name with several labels must be alphabetic.
     let last = text.rsplit_once('.').map(|(_, last)| last);
     whole && last.is_none_or(|last| last.len() > 1 && last.chars().all(char::is_alphabetic))
 }
@@ -141,7 +141,7 @@ fn cidr(text: &str) -> bool {
             || address.parse::<Ipv6Addr>().is_ok() && bits <= 128)
 }
 
-/// Six, eight or twenty bytes in pairs, or in fours with dots.
+/// Returns true for a MAC address of 6, 8 or 20 bytes, in groups of two hex digits, or in dot-separated groups of four.
 fn mac(text: &str) -> bool {
     let (separator, size) = match (text.as_bytes().get(2), text.as_bytes().get(4)) {
         (Some(b':'), _) => (':', 2),
@@ -155,7 +155,7 @@ fn mac(text: &str) -> bool {
     matches!(bytes, 6 | 8 | 20) && parts.iter().all(whole)
 }
 
-/// Groups of 8, 4, 4, 4 and 12 digits, with or without dashes.
+/// Returns true for a UUID: groups of 8, 4, 4, 4 and 12 hex digits, with or without dashes.
 fn uuid(text: &str, version: Option<char>) -> bool {
     let mut rest = text;
     for (index, length) in [8, 4, 4, 4, 12].into_iter().enumerate() {
@@ -210,7 +210,7 @@ fn isbn13(text: &str) -> bool {
     text.len() == 13 && found.len() == 13 && sum.is_multiple_of(10)
 }
 
-/// A number of a length and beginning that a company gives out, whose digits sum up as they should.
+/// Returns true for a card number with a known issuer prefix and length and a valid Luhn checksum.
 fn credit_card(text: &str) -> bool {
     let found = digits(text);
     let number: String = found.iter().map(u32::to_string).collect();
@@ -231,7 +231,7 @@ fn credit_card(text: &str) -> bool {
     issued && sum.is_multiple_of(10)
 }
 
-/// `123-45-6789`, also with blanks.
+/// Returns true for a US social security number such as `123-45-6789`, separated by dashes or spaces.
 fn social_security(text: &str) -> bool {
     text.len() == 11
         && text.chars().enumerate().all(|(index, ch)| match index {
@@ -240,7 +240,7 @@ fn social_security(text: &str) -> bool {
         })
 }
 
-/// `rgb(0, 100, 255)`
+/// Returns true for an RGB color such as `rgb(0, 100, 255)`.
 fn color(text: &str) -> bool {
     let inner = text
         .strip_prefix("rgb(")

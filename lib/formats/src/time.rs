@@ -1,4 +1,4 @@
-//! Times and lengths of time in texts.
+//! Parsing of dates, timestamps, durations and time zones.
 
 use std::sync::OnceLock;
 
@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use jiff::civil::{Date, DateTime};
 use jiff::tz::{TimeZone, TimeZoneDatabase};
 
-/// Nanoseconds of a length of time in Go's words: `1h30m`, `-1.5s`.
+/// Parses a Go duration such as `1h30m` or `-1.5s` into nanoseconds.
 pub fn go_duration(text: &str) -> Option<i64> {
     let (negative, length) = match text.strip_prefix('-') {
         Some(length) if length.starts_with(['+', '-']) => return None,
@@ -18,7 +18,8 @@ pub fn go_duration(text: &str) -> Option<i64> {
     Some(if negative { -nanos } else { nanos })
 }
 
-/// As [`go_duration`], and with longer units: `2 days`, `1 week`.
+/// Parses the OpenAPI `duration` format into nanoseconds: a Go duration, or one with long unit names such as `2 days`
+/// or `1 week`.
 pub fn duration(text: &str) -> Option<i64> {
     if let Some(nanos) = go_duration(text) {
         return Some(nanos);
@@ -43,7 +44,7 @@ pub fn duration(text: &str) -> Option<i64> {
     total
 }
 
-/// Nanoseconds of a unit, by its short name or the beginning of its long one.
+/// Returns the nanoseconds in a unit, given its abbreviation or its long name.
 fn unit(name: &str) -> Option<i64> {
     const SECOND: i64 = 1_000_000_000;
     Some(match name {
@@ -72,14 +73,14 @@ fn unit(name: &str) -> Option<i64> {
     })
 }
 
-/// A day: `2026-01-02`.
+/// Parses a date such as `2026-01-02`.
 pub fn date(text: &str) -> Option<Date> {
-    // Other forms of dates are read too, and are none here.
+    // The date parser also accepts other ISO 8601 layouts, which are invalid here.
     let plain = text.len() == 10 && text.as_bytes()[4] == b'-' && text.as_bytes()[7] == b'-';
     plain.then(|| text.parse().ok()).flatten()
 }
 
-/// A moment with its day and time: `2026-01-02T03:04:05Z`. Without a zone it is one of UTC.
+/// Parses a date-time such as `2026-01-02T03:04:05Z`. Without an offset, it is interpreted as UTC.
 pub fn date_time(text: &str) -> Option<Timestamp> {
     let (day, time) = text.split_once(['T', 't'])?;
     date(day)?;
@@ -93,7 +94,7 @@ pub fn date_time(text: &str) -> Option<Timestamp> {
         .map(|time| time.timestamp())
 }
 
-/// A day or a moment, as values of either format are read.
+/// Parses a value of either the `date` or the `date-time` format.
 pub fn timestamp(text: &str) -> Option<Timestamp> {
     match date(text) {
         Some(day) => day
@@ -104,7 +105,7 @@ pub fn timestamp(text: &str) -> Option<Timestamp> {
     }
 }
 
-/// The zone of that name, as in the IANA database.
+/// Looks up a time zone by its IANA name.
 pub fn zone(name: &str) -> Option<TimeZone> {
     static ZONES: OnceLock<TimeZoneDatabase> = OnceLock::new();
     ZONES.get_or_init(TimeZoneDatabase::bundled).get(name).ok()

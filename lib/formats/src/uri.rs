@@ -1,13 +1,13 @@
-//! Addresses on the web, as far as Go's `net/url` takes them apart.
+//! URI parsing that is compatible with Go's `net/url`.
 
 use std::collections::BTreeMap;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Uri {
     pub scheme: String,
-    /// Name and port.
+    /// Host name and optional port.
     pub host: String,
-    /// As it was written.
+    /// The path, without percent-decoding.
     pub path: String,
     pub query: String,
 }
@@ -20,7 +20,7 @@ pub struct UriError {
     reason: String,
 }
 
-/// Reads an address that can be asked for: with a scheme, or a path from the root.
+/// Parses an absolute URI or an absolute path, like Go's `url.ParseRequestURI`.
 pub fn parse_request_uri(text: &str) -> Result<Uri, UriError> {
     let invalid = |reason: &str| {
         Err(UriError {
@@ -50,7 +50,7 @@ pub fn parse_request_uri(text: &str) -> Result<Uri, UriError> {
     let (host, path) = match authority {
         Some(rest) => rest.split_at(rest.find('/').unwrap_or(rest.len())),
         None if rest.starts_with('/') => ("", rest),
-        // `mailto:ann@example.com` has no path.
+        // An opaque URI such as `mailto:ann@example.com` has no path.
         None => ("", ""),
     };
     let host = host.rsplit_once('@').map_or(host, |(_, host)| host);
@@ -84,7 +84,7 @@ fn is_scheme(text: &str) -> bool {
             .all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'-' | b'.'))
 }
 
-/// The first percent sign that no two digits follow.
+/// Returns the first percent escape that does not have two hex digits.
 fn bad_escape(path: &str) -> Option<&str> {
     path.match_indices('%').find_map(|(at, _)| {
         let digits = path.as_bytes().get(at + 1..at + 3);
@@ -93,7 +93,7 @@ fn bad_escape(path: &str) -> Option<&str> {
     })
 }
 
-/// Bytes behind their percent signs, and blanks for plus signs.
+/// Decodes percent escapes, and plus signs as spaces.
 fn unescaped(text: &str) -> Option<String> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
@@ -113,7 +113,7 @@ fn unescaped(text: &str) -> Option<String> {
 }
 
 impl Uri {
-    /// The host without its port, and without the brackets of an IPv6 address.
+    /// Returns the host without its port and without the brackets of an IPv6 address.
     pub fn hostname(&self) -> &str {
         if let Some(rest) = self.host.strip_prefix('[') {
             return rest.split_once(']').map_or(rest, |(name, _)| name);
@@ -128,7 +128,7 @@ impl Uri {
         port.filter(|port| !port.contains(']')).unwrap_or_default()
     }
 
-    /// Each name of the query with its values.
+    /// Returns the query parameters, each with all its values.
     pub fn query_params(&self) -> BTreeMap<String, Vec<String>> {
         let mut all: BTreeMap<String, Vec<String>> = BTreeMap::new();
         for pair in self.query.split('&').filter(|pair| !pair.is_empty()) {

@@ -1,7 +1,7 @@
-//! The cluster's certificate authorities.
+//! Certificate authorities (CAs) of the cluster.
 //!
-//! Two roots: `cluster` signs what speaks to the API (servers, nodes, people), `peer` signs what
-//! speaks Raft, so that no API credential ever opens the replication port.
+//! There are two roots. The cluster CA issues API credentials (servers, nodes, users), and the peer CA issues Raft
+//! credentials, so that no API credential grants access to the replication port.
 
 use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
@@ -15,11 +15,11 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use x509_parser::certificate::X509Certificate;
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
-/// A year, unless told otherwise.
+/// Default lifetime of issued certificates.
 pub const CERTIFICATE_LIFETIME: Duration = DAY.saturating_mul(365);
-/// Roots live ten years, as kubeadm's.
+/// Lifetime of a root certificate: ten years, as in kubeadm.
 const ROOT_LIFETIME: Duration = DAY.saturating_mul(3650);
-/// Clocks of machines that join may be behind ours by this much.
+/// Certificates are backdated by this much, to tolerate machines whose clock is behind.
 pub(crate) const CLOCK_SKEW: Duration = Duration::from_secs(3600);
 
 #[derive(Debug, thiserror::Error)]
@@ -38,43 +38,44 @@ pub enum AuthorityError {
     Tls(#[from] rustls::Error),
 }
 
-/// A root certificate with its key, and behind it those that came before, with what links them.
+/// A CA: a root certificate and its key. After a rotation, its bundle also contains the previous roots and the
+/// cross-signed certificates that link them.
 pub struct CertificateAuthority {
     pub(crate) issuer: Issuer<'static, KeyPair>,
     certificate_pem: String,
     key_pem: String,
-    /// Of what it certifies.
+    /// Lifetime of the certificates that this CA issues.
     pub(crate) lifetime: Duration,
 }
 
-/// A certificate chain (leaf, then root) and its private key, both PEM.
+/// A certificate chain (leaf first) and its private key, both PEM.
 #[derive(Clone)]
 pub struct Credential {
     pub certificate_pem: String,
     pub key_pem: String,
 }
 
-/// Who a certificate names, and what it may be used for.
+/// The subject and subject alternative names of a certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Subject {
     /// The user name.
     pub common_name: String,
-    /// The group; rcgen keeps one attribute of a type, and nobody of ours needs two.
+    /// The group. rcgen keeps only one attribute of each type, and no built-in identity needs two groups.
     pub organization: Option<String>,
-    /// IP addresses and DNS names it may serve as; empty for a client only.
+    /// IP addresses and DNS names for server authentication; empty for a client certificate.
     pub addresses: Vec<String>,
 }
 
 impl CertificateAuthority {
-    /// A new self-signed root.
+    /// Generates a new self-signed root CA.
     pub fn generate(common_name: &str) -> Result<Self, AuthorityError> {
         let key = KeyPair::generate()?;
         let certificate_pem = root(common_name).self_signed(&key)?.pem();
         Self::from_pem(&certificate_pem, &key.serialize_pem())
     }
 
-    /// The next authority. Whoever believes this one believes it, too: what it certifies comes with a certificate of this one's
-    /// for it. And what this one has certified stays good.
+    /// Creates the next CA of a rotation. Its chains include a certificate cross-signed by this CA, so clients that
+    /// trust this CA also trust the new one. Certificates that this CA issued stay valid.
     pub fn rotate(&self, common_name: &str) -> Result<Self, AuthorityError> {
         let key = KeyPair::generate()?;
         let parameters = root(common_name);
@@ -85,7 +86,7 @@ impl CertificateAuthority {
         Ok(next.with_lifetime(self.lifetime))
     }
 
-    /// Without those before it: what they have certified is good no more.
+    /// Returns this CA without its predecessors, whose certificates are then no longer trusted.
     pub fn without_predecessors(&self) -> Result<Self, AuthorityError> {
         const END: &str = "-----END CERTIFICATE-----\n";
         let first = self
@@ -105,7 +106,7 @@ impl CertificateAuthority {
         })
     }
 
-    /// What it certifies from now on ends after that long.
+    /// Sets the lifetime of the certificates that this CA issues.
     #[must_use]
     pub fn with_lifetime(self, lifetime: Duration) -> Self {
         CertificateAuthority { lifetime, ..self }
@@ -119,7 +120,7 @@ impl CertificateAuthority {
         &self.key_pem
     }
 
-    /// A new key and a certificate for it.
+    /// Generates a key and issues a certificate for it.
     pub fn issue(&self, subject: &Subject) -> Result<Credential, AuthorityError> {
         let key = KeyPair::generate()?;
         let certificate = leaf(subject, self.lifetime)?.signed_by(&key, &self.issuer)?;
@@ -129,8 +130,8 @@ impl CertificateAuthority {
         })
     }
 
-    /// A new key and a certificate for it that names nobody, and is for this URI alone: an identity among workloads
-    /// (SPIFFE), to serve and to call with.
+    /// Generates a key and issues a SPIFFE workload certificate for it: an empty subject, `uri` as the only SAN, and
+    /// both client and server usage.
     pub fn issue_spiffe(&self, uri: &str) -> Result<Credential, AuthorityError> {
         let key = KeyPair::generate()?;
         let certificate = self.spiffe_params(uri)?.signed_by(&key, &self.issuer)?;
@@ -140,7 +141,7 @@ impl CertificateAuthority {
         })
     }
 
-    /// The same for the key of a request, of which nothing else is used.
+    /// Issues a SPIFFE workload certificate for the public key of a CSR. The rest of the CSR is ignored.
     pub fn sign_spiffe(&self, request_pem: &str, uri: &str) -> Result<String, AuthorityError> {
         let request = CertificateSigningRequestParams::from_pem(request_pem)?;
         let certificate = self
@@ -160,8 +161,8 @@ impl CertificateAuthority {
         Ok(parameters)
     }
 
-    /// A certificate for somebody else's key. Only the public key of the request is used: the
-    /// subject and the addresses are what we say, never what was asked for.
+    /// Issues a certificate for the public key of a CSR. The subject and addresses always come from `subject`, never
+    /// from the CSR.
     pub fn sign(&self, request_pem: &str, subject: &Subject) -> Result<String, AuthorityError> {
         let request = CertificateSigningRequestParams::from_pem(request_pem)?;
         let certificate =
@@ -174,7 +175,7 @@ impl CertificateAuthority {
     }
 }
 
-/// A key and a request to have it certified; the subject is chosen by whoever signs.
+/// Generates a key and a CSR for it, and returns both as PEM. The signer chooses the subject.
 pub fn certificate_request() -> Result<(String, String), AuthorityError> {
     let key = KeyPair::generate()?;
     let parameters = CertificateParams::default();
@@ -182,7 +183,7 @@ pub fn certificate_request() -> Result<(String, String), AuthorityError> {
     Ok((key.serialize_pem(), request.pem()?))
 }
 
-/// A private key for signing service account tokens (ES256).
+/// Generates a private key for signing service account tokens (ES256).
 pub fn signing_key_pem() -> Result<String, AuthorityError> {
     Ok(KeyPair::generate()?.serialize_pem())
 }
@@ -196,7 +197,7 @@ pub fn certificates(pem: &str) -> Result<Vec<CertificateDer<'static>>, Authority
         })
 }
 
-/// Reads something of the first certificate in a PEM text.
+/// Parses the first certificate in `pem` and passes it to `read`.
 pub(crate) fn with_first_certificate<T>(
     pem: &str,
     read: impl FnOnce(&X509Certificate<'_>) -> T,
@@ -214,7 +215,7 @@ pub(crate) fn with_first_certificate<T>(
     Ok(read(&parsed))
 }
 
-/// The user or server that a certificate is for.
+/// Returns the common name of a certificate: the user or server that it identifies.
 pub fn subject_common_name(pem: &str) -> Result<String, AuthorityError> {
     with_first_certificate(pem, |certificate| {
         let mut names = certificate.subject().iter_common_name();

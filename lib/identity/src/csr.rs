@@ -1,4 +1,4 @@
-//! What somebody asks to have certified of his key (PKCS #10), and the certificate that says all of it.
+//! Certificate signing requests (PKCS #10): parsing, and issuing a certificate with the requested subject and names.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -31,10 +31,10 @@ pub enum CsrError {
     Names(usize),
 }
 
-/// A request whose author has the key.
+/// A parsed CSR whose signature was verified, which proves possession of the key.
 #[derive(Clone, Debug)]
 pub struct Csr {
-    /// As it was sent: a subject may have any number of organizations.
+    /// The subject's raw DER encoding, kept because it may contain any number of organizations.
     subject: Vec<u8>,
     key: SubjectPublicKeyInfo,
     pub common_name: String,
@@ -49,7 +49,8 @@ fn unreadable(error: impl ToString) -> CsrError {
     CsrError::Unreadable(error.to_string())
 }
 
-/// What cannot be read here might be read elsewhere, so it is an error.
+/// Returns the attribute values as strings. An undecodable value is an error, because another parser might interpret
+/// it.
 fn attribute_strings<'a, 'b: 'a>(
     all: impl Iterator<Item = &'a AttributeTypeAndValue<'b>>,
 ) -> Result<Vec<String>, CsrError> {
@@ -125,8 +126,8 @@ impl Csr {
 }
 
 impl CertificateAuthority {
-    /// Certifies all that was asked for: whoever calls has looked at it. The usages are in Kubernetes' words; the
-    /// certificate never outlives those that the authority gives unasked.
+    /// Issues a certificate with the subject and all names in `request`, which the caller must have authorized.
+    /// `usages` are Kubernetes key usage names. The lifetime is capped at this CA's default.
     pub fn sign_csr(
         &self,
         request: &Csr,
@@ -162,23 +163,23 @@ impl CertificateAuthority {
     }
 }
 
-/// The same key may be certified again, and no two certificates have one number.
+/// Returns a random serial number. It must be unique even if the same key is certified again.
 fn serial_number() -> Result<Vec<u8>, AuthorityError> {
     let mut number = [0; 16];
     let filled = SystemRandom::new().fill(&mut number);
     filled.map_err(|_| rcgen::Error::RingUnspecified)?;
-    // Numbers are positive, and begin with no zero.
+    // A serial number must be positive and have no leading zero.
     number[0] = (number[0] & 0x7f) | 0x40;
     Ok(number.to_vec())
 }
 
-/// The certificate with another subject, signed anew: rcgen writes one organization at most.
+/// Replaces the certificate's subject and signs it again. This is needed because rcgen writes at most one organization.
 fn with_subject(
     certificate: &[u8],
     subject: &[u8],
     key: &impl SigningKey,
 ) -> Result<Vec<u8>, AuthorityError> {
-    /// Behind version, number, algorithm, issuer and validity.
+    /// Index of the subject in `TBSCertificate`, after version, serial number, algorithm, issuer and validity.
     const SUBJECT: usize = 5;
     let broken = rcgen::Error::CouldNotParseCertificate;
     let parts = elements(certificate).ok_or_else(|| broken.clone())?;
@@ -188,12 +189,12 @@ fn with_subject(
     let mut tbs = elements(tbs).ok_or_else(|| broken.clone())?;
     *tbs.get_mut(SUBJECT).ok_or(broken)? = subject;
     let tbs = element(SEQUENCE, &tbs);
-    // No bits of its last byte are unused.
+    // The leading zero is the number of unused bits in the last byte.
     let signature = element(BIT_STRING, &[&[0], &key.sign(&tbs)?]);
     Ok(element(SEQUENCE, &[&tbs, algorithm, &signature]))
 }
 
-/// Tags of DER, the form that is signed.
+/// DER tags.
 const SEQUENCE: u8 = 0x30;
 const BIT_STRING: u8 = 0x03;
 
@@ -213,7 +214,7 @@ fn element(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
     der
 }
 
-/// Bytes of the first element's header, and of its content.
+/// Returns the header length and content length of the first DER element.
 fn sizes(der: &[u8]) -> Option<(usize, usize)> {
     let first = usize::from(*der.get(1)?);
     if first < 0x80 {
@@ -227,7 +228,7 @@ fn sizes(der: &[u8]) -> Option<(usize, usize)> {
     Some((header, length?))
 }
 
-/// What a sequence holds, each element whole.
+/// Splits a DER sequence into its elements, including their headers.
 fn elements(sequence: &[u8]) -> Option<Vec<&[u8]>> {
     let (header, length) = sizes(sequence)?;
     let mut rest = sequence.get(header..header.checked_add(length)?)?;
@@ -267,7 +268,8 @@ mod tests {
     use crate::untrusted_clients::OptionalClientAuth;
     use crate::validity::Validity;
 
-    /// `openssl req -new -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -subj /O=red/O=blue/CN=eve`.
+    /// Generated with `openssl req -new -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -subj
+    /// /O=red/O=blue/CN=eve`.
     const TWO_GROUPS: &str = include_str!("request.pem");
 
     fn usages() -> Vec<String> {
@@ -310,7 +312,7 @@ mod tests {
         let request = Csr::from_pem(&pem).unwrap();
         assert_eq!(request.dns_names, ["a.example"]);
         assert_eq!(request.ip_addresses, [address]);
-        // As another type of attribute, which reads the same.
+        // Add a second common name by its OID, which rcgen treats as a different attribute type.
         let common_name = DnType::CustomDnType(vec![2, 5, 4, 3]);
         parameters.distinguished_name.push(common_name, "other");
         let pem = parameters.serialize_request(&key).unwrap().pem().unwrap();

@@ -1,12 +1,12 @@
-//! Values that only who has the key can read, each bound to its place.
+//! Encryption at rest: authenticated encryption of stored values, each bound to its storage key.
 //!
-//! A value is encrypted by AES-256-GCM, which also proves it, together with its place: one that was changed, or put where
-//! another was, does not open.
+//! A value is encrypted with AES-256-GCM, with its storage key as associated data. A value that was modified or moved
+//! to another storage key fails to decrypt.
 //!
-//! No two values may ever have both an encryption key and a nonce in common, over years, and over servers that do not ask
-//! each other. So each value has an encryption key of its own, derived (HMAC-SHA-256) from the sealing key and 24 random
-//! bytes that lie beside it, and the nonce is always the same. Two of 2^64 values have those bytes in common with a probability
-//! of 2^-65: nobody has to count, and a sealing key wears out by no number of writes.
+//! A key and nonce pair must never repeat, over years and across servers that do not coordinate. Each value therefore
+//! has its own AES key, derived with HMAC-SHA-256 from the encryption key and a 24-byte random salt that is stored with
+//! the value; the nonce is constant. Among 2^64 values, the probability of a salt collision is 2^-65, so no counter is
+//! needed and an encryption key has no usage limit.
 
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::hmac::{self, HMAC_SHA256};
@@ -14,23 +14,23 @@ use ring::rand::{SecureRandom, SystemRandom};
 
 use crate::ca::{AuthorityError, private_key};
 
-/// What every sealed value begins with; neither JSON nor any other text does.
+/// Prefix of every encrypted value. Neither JSON nor any other text starts with it.
 const MAGIC: &[u8] = b"\0se1";
-/// The number of the sealing key, in big endian.
+/// Position of the encryption key's number (big-endian) in an encrypted value.
 const NUMBER: std::ops::Range<usize> = 4..8;
 const SALT: std::ops::Range<usize> = 8..32;
-/// What is derived from an authority's key for this purpose, and for no other.
+/// Domain separation label for deriving key material from a CA key.
 const PURPOSE: &[u8] = b"trireme: sealing of stored values";
 
-/// Of a sealing key.
+/// The secret bytes of an encryption key.
 pub type KeyMaterial = [u8; 32];
 
-/// The system has no random numbers, or a value is larger than the cipher takes (64 GiB).
+/// Encryption failed: the system's random number generator failed, or the value exceeds the cipher's limit of 64 GiB.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("failed to encrypt the value")]
 pub struct EncryptionError;
 
-/// Random material for a key.
+/// Generates random key material.
 pub fn new_material() -> Result<KeyMaterial, EncryptionError> {
     let mut material = KeyMaterial::default();
     let filled = SystemRandom::new().fill(&mut material);
@@ -38,7 +38,7 @@ pub fn new_material() -> Result<KeyMaterial, EncryptionError> {
     Ok(material)
 }
 
-/// Material that everybody derives who has this private key, and nobody else.
+/// Derives key material from a private key. Only holders of that key can derive it.
 pub fn derived_material(key_pem: &str) -> Result<KeyMaterial, AuthorityError> {
     let key = private_key(key_pem)?;
     let key = hmac::Key::new(HMAC_SHA256, key.secret_der());
@@ -51,14 +51,14 @@ fn digest(key: &hmac::Key, text: &[u8]) -> KeyMaterial {
     digest
 }
 
-/// A key that values are sealed and opened by.
+/// A key that encrypts and decrypts stored values.
 #[derive(Clone, Debug)]
 pub struct EncryptionKey {
     number: u32,
     key: hmac::Key,
 }
 
-/// The number of the key that a value is sealed by; `None` where it is not sealed.
+/// Returns the number of the key that encrypted `value`, or `None` if it is not encrypted.
 pub fn encryption_key_number(value: &[u8]) -> Option<u32> {
     if !value.starts_with(MAGIC) {
         return None;
@@ -68,7 +68,7 @@ pub fn encryption_key_number(value: &[u8]) -> Option<u32> {
 }
 
 impl EncryptionKey {
-    /// The number tells the keys of a cluster apart.
+    /// Creates a key. `number` identifies it among the cluster's keys.
     pub fn new(number: u32, material: &KeyMaterial) -> EncryptionKey {
         EncryptionKey {
             number,
@@ -100,7 +100,7 @@ impl EncryptionKey {
         Ok(ciphertext)
     }
 
-    /// The value, if it was sealed by this key, for this place, and is as it was.
+    /// Decrypts a value. Returns `None` unless it is unmodified and was encrypted with this key for this storage key.
     pub fn decrypt(&self, storage_key: &[u8], ciphertext: &[u8]) -> Option<Vec<u8>> {
         if encryption_key_number(ciphertext) != Some(self.number) {
             return None;
@@ -113,7 +113,7 @@ impl EncryptionKey {
         Some(value)
     }
 
-    /// For the one value that has this salt.
+    /// Derives the cipher for the one value that has this salt.
     fn cipher(&self, salt: &[u8]) -> Option<LessSafeKey> {
         let key = UnboundKey::new(&AES_256_GCM, &digest(&self.key, salt));
         key.ok().map(LessSafeKey::new)
@@ -136,7 +136,7 @@ mod tests {
     #[test]
     fn only_unmodified_ciphertext_decrypts() {
         let (own, other) = (key(7), key(7));
-        // Of many lengths, from a seed that is as good as any.
+        // Test many lengths, with pseudorandom contents from an arbitrary seed.
         let mut random = 0x9E37_79B9_7F4A_7C15_u64;
         for length in (0..70).chain([1000, 4096, 100_003]) {
             let value: Vec<u8> = (0..length)

@@ -1,14 +1,14 @@
-//! Who the machines of a cluster are to each other: authorities, certificates, and their renewal while connections are made.
+//! PKI of a cluster: CAs, certificates, renewal without restarts, and encryption at rest.
 //!
-//! A [`ReloadableCertificate`] certificate can be exchanged under TLS configurations that are in use; [`Validity`] says when it is time. So can the
-//! authorities that are believed: [`TrustStore`].
-//! Whoever has a certificate proves it by its key when he asks for the next one ([`RenewalProof`]), so that one that has ended is a
-//! way back in, too. [`OptionalClientAuth`] lets clients through TLS whose certificates are no good, to be told so in the words of the API.
-//! What lies on disks and is for the servers alone is encrypted by a [`EncryptionKey`].
+//! A [`ReloadableCertificate`] can be replaced in TLS configurations that are in use, and [`Validity`] determines when
+//! it is due. The trusted CAs in a [`TrustStore`] can be replaced in the same way. A machine renews its certificate
+//! with a [`RenewalProof`] signed by the current key, which also works after expiry. [`OptionalClientAuth`] lets
+//! clients with invalid certificates complete the handshake, so that they get an API error. An [`EncryptionKey`]
+//! encrypts stored values that only servers may read.
 //!
-//! What anybody else asks to have certified is a [`Csr`].
+//! A [`Csr`] is a certificate signing request from any other client.
 //!
-//! Deliberately not here: files, requests, and who may have which name.
+//! File storage, request handling and authorization of names are deliberately out of scope.
 
 #![forbid(unsafe_code)]
 

@@ -1,4 +1,4 @@
-//! A certificate that can be exchanged.
+//! A TLS certificate that can be replaced at run time.
 
 use std::fmt;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -12,7 +12,8 @@ use rustls::sign::CertifiedKey;
 use crate::ca::{AuthorityError, Credential, certificates, private_key};
 use crate::validity::Validity;
 
-/// What a process shows on the connections that it makes and takes. Those that are open stay open when it is replaced.
+/// The certificate that a process presents on its inbound and outbound connections. Replacing it does not affect open
+/// connections.
 pub struct ReloadableCertificate {
     current: RwLock<(Arc<CertifiedKey>, Validity)>,
 }
@@ -37,7 +38,7 @@ impl ReloadableCertificate {
         Ok(Arc::new(ReloadableCertificate { current }))
     }
 
-    /// From the next handshake on.
+    /// Replaces the certificate, starting with the next handshake.
     pub fn replace(&self, credential: &Credential) -> Result<(), AuthorityError> {
         let read = read(credential)?;
         *self.current.write().unwrap_or_else(PoisonError::into_inner) = read;

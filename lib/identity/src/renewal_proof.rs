@@ -1,4 +1,4 @@
-//! A request for the next certificate, proved by the key of the last one.
+//! Certificate renewal proof: a CSR for a new certificate, signed with the key of the current one.
 
 use std::net::IpAddr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -16,14 +16,14 @@ use crate::ca::{
 use crate::untrusted_clients::OptionalClientAuth;
 use crate::validity::Validity;
 
-/// What is sent.
+/// The contents of a renewal request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RenewalProof {
-    /// The last certificate, which may have ended.
+    /// The current certificate, which may have expired.
     pub certificate_pem: String,
-    /// For a new key.
+    /// CSR for the new key.
     pub request_pem: String,
-    /// Of the request's text, by the last certificate's key.
+    /// Signature of `request_pem`, made with the current certificate's key.
     pub signature: Vec<u8>,
 }
 
@@ -38,7 +38,7 @@ pub enum ProofError {
 }
 
 impl RenewalProof {
-    /// A request, and the key that the new certificate will be for.
+    /// Returns a renewal proof and the private key for the new certificate.
     pub fn make(last: &Credential) -> Result<(RenewalProof, String), AuthorityError> {
         let (key_pem, request_pem) = certificate_request()?;
         let signature = KeyPair::from_pem(&last.key_pem)?.sign(request_pem.as_bytes())?;
@@ -50,7 +50,8 @@ impl RenewalProof {
         Ok((proof, key_pem))
     }
 
-    /// Whom the last certificate is for, and until when, if `guests` knew it while it was good.
+    /// Verifies the proof, and returns the subject and validity of the current certificate. An expired certificate is
+    /// verified as of the last second of its validity.
     pub fn check(&self, verifier: &OptionalClientAuth) -> Result<(Subject, Validity), ProofError> {
         let chain = certificates(&self.certificate_pem)?;
         let validity = Validity::of(&self.certificate_pem)?;

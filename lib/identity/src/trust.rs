@@ -1,4 +1,4 @@
-//! The authorities that a process believes, which can be exchanged while connections are made.
+//! Trust store: the CA bundle that a process trusts, which can be replaced at run time.
 
 use std::sync::{Arc, PoisonError, RwLock};
 
@@ -12,7 +12,7 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
 use crate::ca::{AuthorityError, certificates};
 
-/// Verifies servers and clients. Connections that are open stay open when it is told of others.
+/// Verifies server and client certificates. Replacing the CA bundle does not affect open connections.
 #[derive(Debug)]
 pub struct TrustStore {
     current: RwLock<Verifiers>,
@@ -48,20 +48,20 @@ impl Verifiers {
 }
 
 impl TrustStore {
-    /// Believes these authorities, whose certificates are PEM.
+    /// Creates a trust store from a PEM CA bundle.
     pub fn of(ca_bundle_pem: &str) -> Result<Arc<TrustStore>, AuthorityError> {
         let now = RwLock::new(Verifiers::of(ca_bundle_pem)?);
         Ok(Arc::new(TrustStore { current: now }))
     }
 
-    /// From the next handshake on.
+    /// Replaces the CA bundle, starting with the next handshake.
     pub fn replace(&self, ca_bundle_pem: &str) -> Result<(), AuthorityError> {
         let verifiers = Verifiers::of(ca_bundle_pem)?;
         *self.current.write().unwrap_or_else(PoisonError::into_inner) = verifiers;
         Ok(())
     }
 
-    /// Whom it believes now.
+    /// Returns the current CA bundle.
     pub fn ca_bundle_pem(&self) -> Arc<str> {
         self.current().ca_bundle_pem
     }
@@ -120,7 +120,8 @@ impl ClientCertVerifier for TrustStore {
         false
     }
 
-    /// Clients choose a certificate themselves: what they were told would be of the past at some moment.
+    /// Sends no CA hints, because they would become stale after a rotation. Clients choose their certificate
+    /// themselves.
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &[]
     }
@@ -192,7 +193,7 @@ mod tests {
         for ca in [&first, &second, &third] {
             assert!(trusts(&old, ca));
         }
-        // The past is believed until it is forgotten.
+        // Previous CAs stay trusted until they are removed from the bundle.
         let new = TrustStore::of(third.certificate_pem()).unwrap();
         assert!(trusts(&new, &first) && trusts(&new, &third));
         let finished = third.without_predecessors().unwrap();

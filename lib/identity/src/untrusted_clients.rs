@@ -1,4 +1,5 @@
-//! Clients whose certificates are no good: ended, or of another cluster.
+//! Optional client authentication: completes the TLS handshake even for clients whose certificate is expired or from
+//! another cluster, so that the API can return a proper error.
 
 use std::sync::Arc;
 
@@ -9,20 +10,20 @@ use rustls_pki_types::{CertificateDer, UnixTime};
 
 use crate::trust::TrustStore;
 
-/// Lets every client through TLS that has the key of the certificate that it shows. Who takes the connection asks
-/// [`verify_chain`](Self::knows) before it believes what is in the certificate.
+/// Accepts any client certificate whose key the client holds. The server must call [`verify_chain`](Self::verify_chain)
+/// before it trusts the certificate's contents.
 #[derive(Debug)]
 pub struct OptionalClientAuth {
     trust: Arc<TrustStore>,
 }
 
 impl OptionalClientAuth {
-    /// Knows those whom the believed authorities have certified.
+    /// Creates a verifier that checks chains against `trust`.
     pub fn new(trust: Arc<TrustStore>) -> Arc<OptionalClientAuth> {
         Arc::new(OptionalClientAuth { trust })
     }
 
-    /// Whether a chain was certified, and is good at that moment.
+    /// Checks that `chain` was issued by a trusted CA and is valid at time `at`.
     pub fn verify_chain(&self, chain: &[CertificateDer<'_>], at: UnixTime) -> Result<(), Error> {
         let Some((first, others)) = chain.split_first() else {
             return Err(Error::NoCertificatesPresented);

@@ -1,4 +1,4 @@
-//! From when until when a certificate is good.
+//! The validity period of a certificate, and its renewal time.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -11,7 +11,7 @@ pub struct Validity {
 }
 
 impl Validity {
-    /// Of the first certificate in a PEM text.
+    /// Returns the validity period of the first certificate in `pem`.
     pub fn of(pem: &str) -> Result<Validity, AuthorityError> {
         let at = |seconds: i64| UNIX_EPOCH + Duration::from_secs(seconds.max(0).unsigned_abs());
         with_first_certificate(pem, |certificate| Validity {
@@ -20,7 +20,7 @@ impl Validity {
         })
     }
 
-    /// When another is to take its place: after two thirds of its life.
+    /// Returns the time at which the certificate should be renewed: after two thirds of its lifetime.
     pub fn renewal_time(&self) -> SystemTime {
         let lifetime = self.ends.duration_since(self.begins).unwrap_or_default();
         self.ends - lifetime.saturating_sub(CLOCK_SKEW) / 3
@@ -30,7 +30,7 @@ impl Validity {
         now >= self.renewal_time()
     }
 
-    /// It is still good in the second that is named as its end.
+    /// Returns true if the certificate has expired. It is still valid during the second of `not_after`.
     pub fn is_expired(&self, now: SystemTime) -> bool {
         now >= self.ends + Duration::from_secs(1)
     }

@@ -1,11 +1,13 @@
 //! An encoder for the Prometheus text exposition format, version 0.0.4.
 //!
-//! The API server, the node agent and the proxy each keep their own counters, and use this crate to answer a scrape.
+//! The API server, the node agent and the proxy each keep their own counters, and use this crate to respond to a
+//! scrape.
 //!
 //! Inputs: the name, type and help text of each metric family, then its samples. Output: text appended to a `String`.
 //!
-//! Invariants: label values and help texts are escaped, so no value can add a label or a line. Histogram buckets are written
-//! cumulatively and end with `+Inf`. Families, samples and labels appear in the order in which the caller supplies them.
+//! Invariants: label values and help texts are escaped, so no value can add a label or a line. Histogram buckets are
+//! written cumulatively and end with `+Inf`. Families, samples and labels appear in the order in which the caller
+//! supplies them.
 //!
 //! Non-goals: storing or registering metrics; validating metric and label names; OpenMetrics and protobuf.
 

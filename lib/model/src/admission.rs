@@ -1,11 +1,12 @@
-//! Webhooks and policies that users bring (admissionregistration.k8s.io), as far as they can be decided without waiting.
+//! Dynamic admission control (`admissionregistration.k8s.io`): the parts of admission webhooks and policies that need
+//! no I/O.
 //!
-//! In: their objects as they are stored, a write as they are shown it. Out: whether one is concerned ([`Constraints`]),
-//! what its conditions say ([`Conditions`]), what a policy refuses ([`Validating`]) or changes ([`Mutating`]), and where an
-//! expression does not fit the types of what it is about ([`check_types`]).
+//! Given the stored configuration and a request, this module matches the request against rules and selectors
+//! ([`Constraints`]), evaluates match conditions ([`Conditions`]), runs policies ([`Validating`], [`Mutating`]) and
+//! type-checks their expressions ([`check_types`]).
 //!
-//! Invariants: an expression costs no more than Kubernetes allows it, and what is wrong with one is a text, which the
-//! failure policy of its owner is applied to.
+//! Expressions are subject to Kubernetes' CEL cost limits. An evaluation error is returned as a message, to which the
+//! `failurePolicy` of the webhook or policy applies.
 
 mod condition;
 mod constraints;
@@ -27,7 +28,7 @@ pub use validating::{PolicyOutcome, Validating, ValidationFailure};
 
 use serde_json::Value;
 
-/// Whether a policy or webhook refuses what it cannot judge.
+/// Returns true if the webhook or policy rejects a request when evaluation fails (`failurePolicy` is not `Ignore`).
 pub fn fails_closed(object: &Value) -> bool {
     object["failurePolicy"] != "Ignore"
 }

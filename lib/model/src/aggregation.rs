@@ -1,7 +1,8 @@
-//! Who answers for which group of the API: this program, or a server behind a Service that an APIService names.
+//! API aggregation: each API group version is served either locally or by an extension API server behind the Service
+//! that its APIService names.
 //!
-//! Here is what follows from the objects: the APIServices that there have to be, whether one that names a Service can be
-//! asked, and how documents of several servers become one ([`documents`]). Asking is `server/api`'s.
+//! This module computes the required local APIServices and the availability of remote ones, and merges discovery and
+//! OpenAPI documents ([`documents`]). The requests themselves are made in `server/api`.
 
 pub mod documents;
 
@@ -12,29 +13,29 @@ use crate::meta;
 use crate::table::cells::{list, string};
 use crate::validate::text;
 
-/// The condition that says whether somebody answers.
+/// The APIService condition that reports whether the API is reachable.
 pub const AVAILABLE: &str = "Available";
-/// The reason of those that this program answers for.
+/// The `Available` reason of APIServices that are served locally.
 pub const LOCAL: &str = "Local";
 pub(crate) const LOCAL_MESSAGE: &str = "Local APIServices are always available";
-/// Marks those that come and go with what is served: made once for groups of the program (`onstart`), and kept in step
-/// with those of definitions (`true`).
+/// Label on APIServices that the server manages. The value is `onstart` for built-in groups, which are created once,
+/// and `true` for CRD groups, which are kept in sync with the CRDs.
 const AUTO_MANAGED: &str = "kube-aggregator.kubernetes.io/automanaged";
 
-/// Clients look first where this is higher: at the groups of the program in their own order, then at those of definitions,
-/// whose numbers are Kubernetes'.
+/// Discovery priorities; clients prefer higher values. Built-in groups come first, in table order, followed by CRD
+/// groups with the same priorities as in Kubernetes.
 const BUILT_IN_PRIORITY: usize = 18_000;
 const BUILT_IN_PRIORITY_STEP: usize = 50;
 const BUILT_IN_VERSION_PRIORITY: usize = 100;
 const CRD_PRIORITY: usize = 1_000;
 const CRD_VERSION_PRIORITY: usize = 100;
 
-/// Whether this program answers itself.
+/// Returns true if the APIService is served by this server and not by an extension API server.
 pub fn is_local(api_service: &Value) -> bool {
     api_service["spec"]["service"].is_null()
 }
 
-/// What an APIService says of whoever answers.
+/// The `Available` condition of an APIService.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AvailableCondition {
     pub status: &'static str,
@@ -54,7 +55,7 @@ pub enum RequestError {
 }
 
 impl AvailableCondition {
-    /// The program's own.
+    /// Returns the condition of a locally served APIService.
     pub fn local() -> AvailableCondition {
         AvailableCondition {
             status: "True",
@@ -63,7 +64,7 @@ impl AvailableCondition {
         }
     }
 
-    /// Of a server that was asked.
+    /// Returns the condition for the result of a discovery check against an extension API server.
     pub fn from_discovery_check(result: Result<(), impl std::fmt::Display>) -> AvailableCondition {
         match result {
             Ok(()) => AvailableCondition {
@@ -85,7 +86,7 @@ impl AvailableCondition {
         }
     }
 
-    /// Whether the APIService says this already.
+    /// Returns true if the APIService's status already contains this condition.
     pub fn is_reported(&self, api_service: &Value) -> bool {
         let mut conditions = list(&api_service["status"], "conditions").iter();
         conditions.any(|it| {
@@ -97,13 +98,14 @@ impl AvailableCondition {
     }
 }
 
-/// Whether the server behind an APIService was there when it was last asked.
+/// Returns true if the APIService's last availability check succeeded.
 pub fn is_available(api_service: &Value) -> bool {
     let mut conditions = list(&api_service["status"], "conditions").iter();
     conditions.any(|it| it["type"] == AVAILABLE && it["status"] == "True")
 }
 
-/// What keeps the Service of an APIService from being asked: itself as it is stored, and its EndpointSlices.
+/// Checks the Service of an APIService and its EndpointSlices. Returns the failed condition if they cannot carry a
+/// request.
 pub fn check_service(
     api_service: &Value,
     service: Option<&Value>,
@@ -146,7 +148,7 @@ pub fn check_service(
     })
 }
 
-/// An APIService for each group and version of the table.
+/// Returns a local APIService for each group version in `kinds`.
 pub fn local(kinds: &Kinds) -> Vec<Value> {
     let built_in = Kinds::built_in();
     let built_in = built_in.groups();
@@ -183,7 +185,7 @@ pub fn local(kinds: &Kinds) -> Vec<Value> {
     kinds.groups().into_iter().map(make).collect()
 }
 
-/// Whether an APIService was made for a definition that is gone.
+/// Returns true if an APIService was created for a CRD group version that is not served any more.
 pub fn is_orphaned(api_service: &Value, kinds: &Kinds) -> bool {
     let spec = &api_service["spec"];
     let served = kinds.groups();

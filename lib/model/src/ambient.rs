@@ -1,41 +1,42 @@
-//! The mesh without sidecars: which pods their node's proxy serves, and how servers and nodes tell each other.
+//! Ambient mode (mesh without sidecars): which pods are enrolled with the node proxy, and the labels and conditions
+//! through which servers and nodes coordinate.
 
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::kinds;
 
-/// On a namespace or a pod; Istio's.
+/// Istio's data plane mode label, set on a namespace or a pod.
 pub const LABEL: &str = "istio.io/dataplane-mode";
-/// The label's value that enrols.
+/// The label value that enrolls pods.
 pub const AMBIENT: &str = "ambient";
-/// The one by which a pod stays out.
+/// The label value that opts a pod out.
 pub const NONE: &str = "none";
-/// On a pod that was enrolled by its namespace when it was made. Its node may hear of the pod before it hears of the
-/// namespace's label, and then knows by this that it has to ask.
+/// Marks a pod that was enrolled through its namespace label at creation. The node may receive the pod before the
+/// namespace's label, and this marker makes it query the namespace.
 pub const ENROLLED_AT_CREATION: &str = "mesh.trireme.io/created-ambient";
-/// A pod's condition, by its node: true while its connections are led through the node's proxy.
+/// Pod condition set by the node. True while the pod's traffic is redirected through the node proxy.
 pub const CONDITION: &str = "mesh.trireme.io/Ambient";
-/// The container of sidecars and gateways.
+/// The name of the proxy container in sidecar and gateway pods.
 pub const PROXY_CONTAINER: &str = "istio-proxy";
-/// The namespaces of what the mesh itself rests on.
+/// System namespaces that the mesh itself depends on. Their pods are never enrolled.
 const EXCLUDED_NAMESPACES: [&str; 3] = ["kube-system", "kube-public", "kube-node-lease"];
 
-/// What of a pod decides.
+/// The pod properties that determine enrollment.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Candidate<'a> {
     pub namespace: &'a str,
-    /// Its own value of [`LABEL`].
+    /// The pod's own value of [`LABEL`].
     pub label: Option<&'a str>,
     pub host_network: bool,
-    /// It has a [`PROXY_CONTAINER`].
+    /// True if the pod has a [`PROXY_CONTAINER`].
     pub has_proxy: bool,
-    /// It runs from a node's file.
+    /// True for a static pod.
     pub is_static: bool,
 }
 
 impl Candidate<'_> {
-    /// Whether the labels ask for the node's proxy. The pod's goes before its namespace's.
+    /// Returns true if the labels request ambient mode. The pod's label takes precedence over the namespace's.
     pub fn is_requested(&self, namespace_is_ambient: bool) -> bool {
         match self.label {
             Some(AMBIENT) => true,
@@ -44,7 +45,7 @@ impl Candidate<'_> {
         }
     }
 
-    /// Why no label enrols it, if none does.
+    /// Returns the reason that the pod cannot be enrolled regardless of labels, if there is one.
     pub fn exclusion_reason(&self) -> Option<&'static str> {
         if self.has_proxy {
             Some("it already has a sidecar or gateway proxy")
@@ -59,18 +60,18 @@ impl Candidate<'_> {
         }
     }
 
-    /// Whether its node's proxy is to serve it.
+    /// Returns true if the node proxy should handle the pod's traffic.
     pub fn is_enrolled(&self, namespace_is_ambient: bool) -> bool {
         self.is_requested(namespace_is_ambient) && self.exclusion_reason().is_none()
     }
 }
 
-/// Whether no pod of this namespace is ever enrolled.
+/// Returns true if pods in this namespace are never enrolled.
 pub fn is_excluded_namespace(namespace: &str) -> bool {
     EXCLUDED_NAMESPACES.contains(&namespace)
 }
 
-/// Whether its node says that the pod's connections are led through the node's proxy.
+/// Returns true if the node reports that the pod's traffic is redirected through the node proxy.
 pub fn is_redirected(pod: &Pod) -> bool {
     let conditions = pod.status.iter().flat_map(|it| &it.conditions);
     conditions
@@ -78,7 +79,8 @@ pub fn is_redirected(pod: &Pod) -> bool {
         .any(|it| it.type_ == CONDITION && it.status == "True")
 }
 
-/// What metrics call a pod's workload: the Deployment behind a ReplicaSet, another controller, or the pod itself.
+/// Returns the workload name used in metrics: the Deployment that owns the pod's ReplicaSet, any other controller, or
+/// the pod itself.
 pub fn workload_name(pod: &ObjectMeta) -> &str {
     let mut owners = pod.owner_references.iter().flatten();
     let Some(owner) = owners.find(|owner| owner.controller == Some(true)) else {

@@ -1,12 +1,11 @@
-//! Server-side apply and the tracking of who owns which field.
+//! Server-side apply and field ownership tracking (`metadata.managedFields`).
 //!
-//! After the rules of Kubernetes' structured merge (KEP-555): an applied configuration is merged
-//! into the live object; what its manager applied before, no longer applies and nobody else owns is
-//! removed; changing what another manager owns is a conflict unless forced. Other writes are
-//! tracked, so that appliers conflict with them.
+//! Follows Kubernetes' structured-merge-diff (KEP-555). The applied configuration is merged into the live object. A
+//! field that the manager applied before and now omits is removed unless another manager owns it. Changing a field that
+//! another manager owns is a conflict unless forced. Other writes are tracked too, so that appliers conflict with them.
 //!
-//! A `resourceVersion` or `uid` in what is applied is a precondition. The caller checks the schema
-//! before, and defaults and validates after.
+//! A `resourceVersion` or `uid` in the configuration is a precondition. The caller checks the schema beforehand, and
+//! applies defaults and validation afterwards.
 
 mod client_side;
 mod managers;
@@ -28,16 +27,16 @@ use managers::{Manager, Managers, Ownership};
 use set::FieldSet;
 use walk::{Comparison, collect_atomic_paths, compare, compare_fields, field_set, merge, prune};
 
-/// Longest name of a field manager, as in Kubernetes.
+/// Maximum length of a field manager name, as in Kubernetes.
 pub const MAX_MANAGER_NAME_BYTES: usize = 128;
 
-/// Most conflicts that an error lists: each repeats its whole path and its manager.
+/// Maximum number of conflicts listed in an error. Each one repeats its full path and its manager.
 const MAX_LISTED_CONFLICTS: usize = 1000;
 
-/// The manager that owns what an object held before anyone applied or was tracked.
+/// The manager that is assigned the existing fields of an object that has no `managedFields` when it is first applied.
 const BEFORE_FIRST_APPLY: &str = "before-first-apply";
 
-/// Metadata that belongs to the server: nobody owns it and applying cannot change it.
+/// Server-managed metadata fields. No manager owns them, and an apply cannot change them.
 const SERVER_METADATA: &[&str] = &[
     "creationTimestamp",
     "deletionGracePeriodSeconds",
@@ -51,7 +50,8 @@ const SERVER_METADATA: &[&str] = &[
     "uid",
 ];
 
-/// As [`schema::check_parsed`], in the words that Kubernetes has for what is applied.
+/// Checks an applied configuration like [`schema::check_parsed`], but with Kubernetes' error messages for apply
+/// requests.
 pub fn check(
     kind: &Kind,
     applied: &mut Value,
@@ -84,10 +84,10 @@ fn typed_patch_error(kind: &Kind, applied: &Value, error: &str) -> Status {
     ))
 }
 
-/// Merges an applied configuration into the live object, or makes a new one where there is none.
+/// Merges an applied configuration into the live object, or creates the object if there is none.
 ///
-/// Returns the live object unchanged, to the byte, when nothing changes. Conflicts are a 409 that
-/// names each field and its owner.
+/// Returns an identical copy of the live object if nothing changes. Conflicts result in a 409 that names each field and
+/// its owner.
 pub fn apply(
     kind: &Kind,
     live: Option<&Value>,
@@ -99,7 +99,7 @@ pub fn apply(
     apply_subresource(kind, live, applied, manager, "", force, now)
 }
 
-/// [`apply`] to a subresource (`status`): only what belongs to it is merged.
+/// Like [`apply`], for a subresource such as `status`. Only the fields of that subresource are merged.
 pub fn apply_subresource(
     kind: &Kind,
     live: Option<&Value>,
@@ -200,7 +200,7 @@ pub fn apply_subresource(
     Ok(merged)
 }
 
-/// What a configuration makes of an object when nobody is to own what it sets, as policies change objects.
+/// Merges a configuration into an object without tracking ownership, as MutatingAdmissionPolicies do.
 pub(crate) fn merge_untracked(kind: &Kind, live: &Value, applied: &Value) -> Result<Value, String> {
     let root = Some(Shape::Map(shape::root(kind)));
     let mut atomic = Vec::new();
@@ -216,8 +216,8 @@ pub(crate) fn merge_untracked(kind: &Kind, live: &Value, applied: &Value) -> Res
     Ok(merge(live, applied, root))
 }
 
-/// Records in `new` which fields a create, update or patch by `manager` changed. `old` is the
-/// stored object, `subresource` what was written (`""`, `"status"`, `"scale"`).
+/// Records in `new` which fields a create, update or patch by `manager` changed. `old` is the stored object, and
+/// `subresource` is the target of the write (`""`, `"status"`, `"scale"`).
 pub fn track(
     kind: &Kind,
     old: Option<&Value>,
@@ -227,7 +227,7 @@ pub fn track(
     now: jiff::Timestamp,
 ) {
     let sent = Managers::read(new);
-    // `[{}]` is how clients ask for the list to be forgotten.
+    // Clients clear `managedFields` by sending `[{}]`.
     let list = new["metadata"]["managedFields"]
         .as_array()
         .map(Vec::as_slice);
@@ -239,7 +239,7 @@ pub fn track(
     };
     let empty_object = kind.rules().empty_object();
     let (empty, has_status) = (Map::new(), kind.subresource("status").is_some());
-    // As [`writable_fields`] has it, without a copy.
+    // Selects the same top-level fields as [`writable_fields`], without copying the object.
     let is_tracked = |name: &str| match subresource {
         "status" | "approval" => name == "status" || name == "metadata",
         _ => !(has_status && name == "status"),
@@ -280,8 +280,8 @@ pub fn track(
     managers.write(new);
 }
 
-/// The object without what this write does not concern: a status where there is a subresource for
-/// it, everything else where that subresource is written.
+/// Returns the fields that this write can change. A write to the main resource excludes the status if the kind has a
+/// status subresource; a write to that subresource excludes everything else.
 fn writable_fields(kind: &Kind, subresource: &str, object: &Value) -> Value {
     let Some(map) = object.as_object() else {
         return json!({});
@@ -362,7 +362,7 @@ fn check_preconditions(kind: &Kind, live: &Value, applied: &Value) -> Result<(),
     Ok(())
 }
 
-/// Whatever the configuration says of the server's own metadata, the live object's stays.
+/// Restores the live object's server-managed metadata, regardless of the applied configuration.
 fn keep_server_metadata(merged: &mut Value, live: &Value) {
     let metadata = meta::metadata_mut(merged);
     for name in SERVER_METADATA {

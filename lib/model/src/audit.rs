@@ -1,6 +1,6 @@
-//! Which requests are noted in the audit log, and how much of each: a Policy of audit.k8s.io/v1.
+//! Audit policy (`audit.k8s.io/v1` Policy): which requests are written to the audit log, and at what level.
 //!
-//! The first rule that matches a request decides; what none matches is not noted.
+//! The first matching rule decides. A request that matches no rule is not logged.
 
 mod parse;
 
@@ -8,23 +8,23 @@ use std::sync::OnceLock;
 
 use crate::status::FieldError;
 
-/// How much of a request is noted: each level has what those before it have.
+/// How much of a request is logged. Each level includes the levels before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Level {
     None,
-    /// Who asked for what, when, and how it ended.
+    /// Request metadata: user, verb, resource, timestamps and response status.
     Metadata,
-    /// What was sent.
+    /// Adds the request body.
     Request,
-    /// What was answered.
+    /// Adds the response body.
     RequestResponse,
 }
 
-/// When a line is written.
+/// The stage of request handling at which an audit event is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
     RequestReceived,
-    /// Of answers without a known end, as watches have them.
+    /// Only for long-running requests such as watches.
     ResponseStarted,
     ResponseComplete,
     Panic,
@@ -72,7 +72,7 @@ pub struct Policy {
     omit_managed_fields: bool,
 }
 
-/// What a rule does not name, it does not look at.
+/// A policy rule. An empty list matches everything.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Rule {
     level: Level,
@@ -93,7 +93,7 @@ struct Resources {
     names: Vec<String>,
 }
 
-/// A request, as far as rules can tell it from others.
+/// The request attributes that policy rules match on.
 #[derive(Clone, Copy, Debug)]
 pub struct Request<'a> {
     pub user: &'a str,
@@ -108,15 +108,15 @@ pub enum Subject<'a> {
     Resource {
         group: &'a str,
         resource: &'a str,
-        /// Empty for the resource itself.
+        /// Empty for the main resource.
         subresource: &'a str,
-        /// Empty for what is in none.
+        /// Empty for cluster-scoped requests.
         namespace: &'a str,
         name: &'a str,
     },
 }
 
-/// How a request is noted.
+/// The audit settings that the policy selects for one request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RequestAuditConfig {
     pub level: Level,
@@ -131,19 +131,19 @@ impl RequestAuditConfig {
 }
 
 impl Policy {
-    /// Reads a file in YAML or JSON; an error names every field that is wrong.
+    /// Parses a policy in YAML or JSON. The error lists every invalid field.
     pub fn parse(text: &str) -> Result<Policy, Vec<FieldError>> {
         parse::policy(text)
     }
 
-    /// Where an operator gives none.
+    /// Returns the default policy, used when the operator configures none.
     pub fn standard() -> Policy {
         static STANDARD: OnceLock<Policy> = OnceLock::new();
         let read = || Policy::parse(include_str!("audit/default.yaml")).unwrap_or_default();
         STANDARD.get_or_init(read).clone()
     }
 
-    /// How a request is noted; `None` where it is not.
+    /// Returns the audit settings for a request, or `None` if it is not logged.
     pub fn config_for(&self, request: &Request<'_>) -> Option<RequestAuditConfig> {
         let rule = self.rules.iter().find(|rule| rule.matches(request))?;
         if rule.level == Level::None {
@@ -212,7 +212,7 @@ impl Rule {
     }
 }
 
-/// `*` at the end of a path stands for anything.
+/// Returns true if a non-resource URL pattern matches the path. A trailing `*` matches any suffix.
 fn path_matches(own: &str, path: &str) -> bool {
     own == path
         || own
@@ -220,11 +220,11 @@ fn path_matches(own: &str, path: &str) -> bool {
             .is_some_and(|start| path.starts_with(start))
 }
 
-/// `pods`, `pods/log`, `pods/*`, `*/status` or `*`.
+/// Returns true if a resource pattern matches: `pods`, `pods/log`, `pods/*`, `*/status` or `*`.
 fn resource_matches(own: &str, resource: &str, subresource: &str) -> bool {
     match own.split_once('/') {
         None => own == "*" || own == resource && subresource.is_empty(),
-        // Of the resource itself, too, as in Kubernetes.
+        // As in Kubernetes, `pods/*` also matches `pods` itself.
         Some((first, "*")) if first == resource => true,
         Some((first, part)) => {
             !subresource.is_empty() && part == subresource && (first == "*" || first == resource)

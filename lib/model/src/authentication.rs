@@ -1,7 +1,8 @@
-//! Whom the cluster believes besides itself: `AuthenticationConfiguration` of apiserver.config.k8s.io.
+//! Structured authentication configuration (`AuthenticationConfiguration` of `apiserver.config.k8s.io`): trusted OIDC
+//! issuers and anonymous access.
 //!
-//! In: the file's text, then what a token claims whose signature was verified. Out: what is wrong with the file, by field; or
-//! the user that the token is for, or why it is for none. Keys, signatures and requests are `server/api/src/auth/oidc/`.
+//! This module validates the file and maps the claims of a verified token to a user. Key fetching and signature
+//! verification are in `server/api/src/auth/oidc/`.
 
 mod file;
 mod mapping;
@@ -13,24 +14,24 @@ use crate::kinds::Errors;
 
 pub use mapping::ClaimError;
 
-/// Groups and versions of the file.
+/// The supported `apiVersion` values of the file.
 const VERSIONS: [&str; 2] = [
     "apiserver.config.k8s.io/v1",
     "apiserver.config.k8s.io/v1beta1",
 ];
 
-/// A file without faults.
+/// A validated AuthenticationConfiguration.
 #[derive(Debug)]
 pub struct Configuration {
     pub issuers: Vec<Issuer>,
     pub anonymous: Anonymous,
 }
 
-/// Who may ask without saying who he is.
+/// Where anonymous requests are allowed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Anonymous {
     Everywhere,
-    /// At these paths alone.
+    /// Only on these paths.
     Paths(Vec<String>),
 }
 
@@ -44,7 +45,7 @@ impl Anonymous {
 }
 
 impl Default for Configuration {
-    /// That of a cluster without a file.
+    /// Returns the configuration of a cluster that has no configuration file.
     fn default() -> Self {
         Configuration {
             issuers: Vec::new(),
@@ -53,14 +54,14 @@ impl Default for Configuration {
     }
 }
 
-/// Somebody who says who users are, and how to understand him.
+/// A trusted OIDC issuer, with its claim validation rules and claim mappings.
 #[derive(Debug)]
 pub struct Issuer {
-    /// As his tokens name him.
+    /// The issuer URL, which must equal the `iss` claim of its tokens.
     pub url: String,
-    /// Where he describes himself.
+    /// The URL of the OIDC discovery document.
     pub discovery_url: String,
-    /// Whom his server's certificate has to come from, in PEM; empty for the authorities that this machine knows.
+    /// PEM CA bundle for verifying the issuer's TLS certificate. If empty, the system trust roots are used.
     pub certificate_authority: String,
     pub audiences: Vec<String>,
     required_claims: Vec<(String, String)>,
@@ -72,14 +73,14 @@ pub struct Issuer {
     user_rules: Vec<Rule>,
 }
 
-/// What has to hold, and what is said where it does not.
+/// A CEL validation rule and the message to report when it fails.
 #[derive(Debug)]
 struct Rule {
     program: Program,
     message: String,
 }
 
-/// Where something of a user comes from.
+/// The source of a user attribute.
 #[derive(Debug)]
 enum Source {
     Unset,
@@ -87,7 +88,7 @@ enum Source {
     Expression(Program),
 }
 
-/// Who a token is for.
+/// The user that a token authenticates.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct User {
     pub name: String,
@@ -105,10 +106,11 @@ pub struct InvalidConfiguration {
 }
 
 impl Configuration {
-    /// Reads a file, in YAML or JSON. `own` is the issuer of the cluster's own tokens, whom it cannot name.
+    /// Parses a configuration in YAML or JSON. `cluster_issuer` is the issuer of the cluster's own tokens, which the
+    /// file must not list.
     ///
     /// # Errors
-    /// All that is wrong with it, each with its field.
+    /// Returns every validation error, each with its field path.
     pub fn parse(text: &str, cluster_issuer: &str) -> Result<Configuration, InvalidConfiguration> {
         let file: file::File =
             trireme_yaml::from_str(text).map_err(|error| InvalidConfiguration {

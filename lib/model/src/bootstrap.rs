@@ -1,4 +1,5 @@
-//! Bootstrap tokens: Secrets by which machines and programs log in before they are anybody, `ID.SECRET` in text.
+//! Bootstrap tokens (`<id>.<secret>`): Secrets with which nodes and clients authenticate before they have credentials
+//! of their own.
 
 use std::sync::OnceLock;
 
@@ -12,20 +13,21 @@ use sha2::{Digest, Sha256};
 use crate::validate::text;
 
 pub const SECRET_TYPE: &str = "bootstrap.kubernetes.io/token";
-/// Where they are kept.
+/// The namespace that contains bootstrap token Secrets.
 pub const NAMESPACE: &str = "kube-system";
-/// The group of all who log in so.
+/// The group of every user that authenticates with a bootstrap token.
 pub const GROUP: &str = "system:bootstrappers";
 
-/// How to find the cluster, for who has nothing but a token: a ConfigMap that tokens sign.
+/// The ConfigMap for cluster discovery. Bootstrap tokens sign it, so that a client with only a token can verify it.
 pub const CLUSTER_INFO: &str = "cluster-info";
 pub const CLUSTER_INFO_NAMESPACE: &str = "kube-public";
-/// What is signed of it.
+/// The key of the signed entry in the `cluster-info` ConfigMap.
 pub const KUBECONFIG: &str = "kubeconfig";
-/// Before a token's id, in the names of signatures.
+/// The prefix of signature keys in the `cluster-info` ConfigMap, followed by the token ID.
 pub const SIGNATURE_PREFIX: &str = "jws-kubeconfig-";
 
-/// A pattern, compiled once. `\z` and not `$`, which lets a line's end pass.
+/// Matches text against a pattern that is compiled once. Patterns end with `\z` so that a trailing newline never
+/// matches.
 macro_rules! matches_whole {
     ($pattern:expr, $text:expr) => {{
         static PATTERN: OnceLock<Option<Regex>> = OnceLock::new();
@@ -34,13 +36,13 @@ macro_rules! matches_whole {
     }};
 }
 
-/// Id and secret of a text that is such a token.
+/// Splits a bootstrap token into its ID and secret. Returns `None` if the format is invalid.
 pub fn parse(token: &str) -> Option<(&str, &str)> {
     let is_valid = matches_whole!(r"\A[a-z0-9]{6}\.[a-z0-9]{16}\z", token);
     token.split_once('.').filter(|_| is_valid)
 }
 
-/// The name of a token's Secret.
+/// Returns the name of the Secret for a token ID.
 pub fn secret_name(id: &str) -> String {
     format!("bootstrap-token-{id}")
 }
@@ -50,7 +52,7 @@ fn entry(secret: &Value, name: &str) -> Option<String> {
     String::from_utf8(bytes).ok()
 }
 
-/// When a token ends, if it does. One whose end cannot be read has ended.
+/// Returns the token's expiration time, if it has one. An unparsable time counts as expired.
 pub fn expiration(secret: &Value) -> Option<Timestamp> {
     if text(secret, "type") != SECRET_TYPE || secret["data"]["expiration"].is_null() {
         return None;
@@ -59,7 +61,8 @@ pub fn expiration(secret: &Value) -> Option<Timestamp> {
     Some(expires_at.unwrap_or(Timestamp::UNIX_EPOCH))
 }
 
-/// The groups of who shows a token, where its Secret says that it opens the API at this moment.
+/// Authenticates a presented token against its Secret. Returns the user's groups if the token is valid for
+/// authentication at `now`.
 pub fn groups(secret: &Value, id: &str, presented: &str, now: Timestamp) -> Option<Vec<String>> {
     let has_entry =
         |name: &str, expected: &str| entry(secret, name).is_some_and(|it| it == expected);
@@ -80,7 +83,7 @@ pub fn groups(secret: &Value, id: &str, presented: &str, now: Timestamp) -> Opti
     Some(all.map(str::to_owned).collect())
 }
 
-/// Id and secret of a token that signs how to find the cluster.
+/// Returns the ID and secret of a token that is enabled for signing `cluster-info`.
 pub fn signer(secret: &Value) -> Option<(String, String)> {
     let signs = text(secret, "type") == SECRET_TYPE
         && entry(secret, "usage-bootstrap-signing").is_some_and(|it| it == "true");
@@ -88,7 +91,7 @@ pub fn signer(secret: &Value) -> Option<(String, String)> {
     signs.then_some((id, key))
 }
 
-/// A token's signature of a content that everybody has (RFC 7515, appendix F; HS256).
+/// Returns a token's detached JWS signature of `content` (RFC 7515, appendix F; HS256).
 pub fn signature(id: &str, secret: &str, content: &str) -> String {
     let header = json!({"alg": "HS256", "kid": id}).to_string();
     let [header, content] = [header.as_str(), content].map(|part| URL_SAFE_NO_PAD.encode(part));
@@ -96,7 +99,7 @@ pub fn signature(id: &str, secret: &str, content: &str) -> String {
     format!("{header}..{}", URL_SAFE_NO_PAD.encode(code))
 }
 
-/// HMAC (RFC 2104) by SHA-256, for keys that are no longer than a block of it.
+/// Computes HMAC-SHA256 (RFC 2104). The key must not be longer than one SHA-256 block.
 fn hmac_sha256(key: &[u8], message: &[u8]) -> [u8; 32] {
     let (mut inner, mut outer) = ([0x36_u8; 64], [0x5c_u8; 64]);
     for (index, byte) in key.iter().take(inner.len()).enumerate() {
@@ -108,7 +111,7 @@ fn hmac_sha256(key: &[u8], message: &[u8]) -> [u8; 32] {
     whole.chain_update(within.finalize()).finalize().into()
 }
 
-/// Compares in time that depends on the lengths only.
+/// Compares two strings in a time that depends only on their lengths.
 fn constant_time_eq(one: &str, other: &str) -> bool {
     let pairs = one.bytes().zip(other.bytes());
     one.len() == other.len() && pairs.fold(0, |differ, (a, b)| differ | (a ^ b)) == 0
@@ -184,7 +187,7 @@ mod tests {
 
     #[test]
     fn signature_is_standard_jws() {
-        // RFC 4231, the second case.
+        // RFC 4231, test case 2.
         let code = hmac_sha256(b"Jefe", b"what do ya want for nothing?");
         let digits: String = code.iter().map(|byte| format!("{byte:02x}")).collect();
         let expected = "5bdcc146bf60754e6a042426089575c75a003f089d2739839dec58b964ec3843";

@@ -1,4 +1,4 @@
-//! What the signers of a cluster certify, and what is said of a request on its way there.
+//! CertificateSigningRequests: the built-in signers' requirements, and validation of status conditions.
 
 use std::collections::BTreeSet;
 
@@ -8,21 +8,21 @@ use crate::kinds::Errors;
 use crate::status::FieldError;
 use crate::validate::{items, text};
 
-/// Signs certificates by which people and programs log in.
+/// The signer of client certificates for the API server.
 pub const CLIENT_SIGNER: &str = "kubernetes.io/kube-apiserver-client";
-/// Signs certificates by which agents of nodes log in.
+/// The signer of kubelet client certificates.
 pub const KUBELET_CLIENT_SIGNER: &str = "kubernetes.io/kube-apiserver-client-kubelet";
-/// Signs certificates that agents of nodes show to others.
+/// The signer of kubelet serving certificates.
 pub const KUBELET_SERVING_SIGNER: &str = "kubernetes.io/kubelet-serving";
-/// Signed whatever was asked for, before requests named their signers.
+/// The legacy signer for requests that predate `signerName`, which placed no restrictions on certificates.
 pub const LEGACY_SIGNER: &str = "kubernetes.io/legacy-unknown";
 
-/// What is decided of a request, through `approval` alone.
+/// The conditions that can only be set through the `approval` subresource.
 pub const APPROVAL_CONDITIONS: [&str; 2] = ["Approved", "Denied"];
-/// The conditions that are either true or absent, and stay once they are there.
+/// The conditions that must be `True` if present and cannot be removed.
 const PERMANENT_CONDITIONS: [&str; 3] = ["Approved", "Denied", "Failed"];
 
-/// What a key can be certified for.
+/// The valid values of `spec.usages`.
 pub const USAGES: [&str; 23] = [
     "any",
     "cert sign",
@@ -49,23 +49,23 @@ pub const USAGES: [&str; 23] = [
     "timestamping",
 ];
 
-/// Whom the common names of nodes' certificates begin with, and the group of them all.
+/// The common name prefix and the organization of node certificates.
 const NODE_USER_PREFIX: &str = "system:node:";
 const NODES_GROUP: &str = "system:nodes";
 
-/// What a request in X.509 asks to have certified of its key.
+/// The subject and subject alternative names (SANs) requested in a PKCS #10 CSR.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RequestedNames {
     pub common_name: String,
     pub organizations: Vec<String>,
-    /// How many there are of each other sort of name.
+    /// The number of DNS SANs. The following fields count the other SAN types.
     pub dns_names: usize,
     pub ip_addresses: usize,
     pub email_addresses: usize,
     pub uris: usize,
 }
 
-/// What has been said of a CertificateSigningRequest.
+/// Returns the status conditions of a CertificateSigningRequest.
 pub fn conditions(request: &Value) -> &[Value] {
     items(&request["status"]["conditions"])
 }
@@ -75,7 +75,7 @@ pub fn has_condition(request: &Value, condition: &str) -> bool {
     all.map(|it| text(it, "type")).any(|it| it == condition)
 }
 
-/// Faults of what is said of a request, whoever says it.
+/// Validates the status conditions, for both the `status` and the `approval` subresource.
 pub(crate) fn check_conditions(new: &Value, old: &Value, errors: &mut Errors) {
     let mut seen: BTreeSet<&str> = BTreeSet::new();
     for (index, condition) in conditions(new).iter().enumerate() {
@@ -118,12 +118,12 @@ pub(crate) fn check_conditions(new: &Value, old: &Value, errors: &mut Errors) {
     }
 }
 
-/// Whether this cluster signs for a signer's name itself.
+/// Returns true if the signer is built into the cluster.
 pub fn is_built_in_signer(signer: &str) -> bool {
     [CLIENT_SIGNER, KUBELET_CLIENT_SIGNER, KUBELET_SERVING_SIGNER].contains(&signer)
 }
 
-/// Why one of the cluster's own signers does not certify what is asked for, though it was approved.
+/// Returns the reason that a built-in signer rejects an approved request, or `None` if it can sign it.
 pub fn rejection_reason(
     signer: &str,
     requested: &RequestedNames,
@@ -173,7 +173,7 @@ fn check_kubelet_request(
         let mut given: Vec<&str> = usages.iter().map(String::as_str).collect();
         given.sort_unstable();
         given.dedup();
-        // Only keys of RSA encipher others.
+        // `key encipherment` is optional because it only applies to RSA keys.
         let without_encipherment: Vec<&str> = expected
             .into_iter()
             .filter(|it| *it != "key encipherment")

@@ -1,25 +1,27 @@
-//! Ranges of addresses, as servers deal them out: to nodes for their pods, and one by one to Services.
+//! CIDR arithmetic for allocating pod CIDRs to nodes and cluster IPs to Services.
 //!
-//! A cluster has two of each of its families. Those of IPv6, which may come later, go together as [`Ipv6`].
+//! A cluster has a pod CIDR and a Service CIDR per IP family. The IPv6 pair, which can be added to a running cluster,
+//! is [`Ipv6`].
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
-/// Annotates a node with the cluster's ranges of IPv6, where it has any: a node that joined before them learns of them so.
+/// Node annotation with the cluster's IPv6 CIDRs, if any. Nodes that joined before IPv6 was enabled learn the CIDRs
+/// from it.
 pub const IPV6_ANNOTATION: &str = "trireme.dev/ipv6";
 
-/// The ServiceCIDR with the ranges that the servers were started with.
+/// Name of the default ServiceCIDR, which holds the CIDRs from the server flags.
 pub const DEFAULT_SERVICE_CIDR: &str = "kubernetes";
 
-/// The label of an IPAddress that says who keeps it, and what it says of those that show a Service's address.
+/// The IPAddress label that names its manager. [`ALLOCATOR`] is the value for Service cluster IPs.
 pub const MANAGED_BY_LABEL: &str = "ipaddress.kubernetes.io/managed-by";
 pub const ALLOCATOR: &str = "ipallocator.k8s.io";
 
-/// The part of a range of IPv6 that each node gets for its pods.
+/// Prefix length of each node's IPv6 pod CIDR.
 pub const NODE_PREFIX_IPV6: u8 = 64;
 
-/// A range of either family, without host bits.
+/// An IPv4 or IPv6 CIDR, with the host bits cleared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct IpRange {
     is_ipv6: bool,
@@ -32,7 +34,7 @@ impl IpRange {
         self.is_ipv6
     }
 
-    /// How the API calls its family.
+    /// Returns the API name of the IP family.
     pub fn family(&self) -> &'static str {
         if self.is_ipv6 { "IPv6" } else { "IPv4" }
     }
@@ -41,18 +43,18 @@ impl IpRange {
         self.prefix
     }
 
-    /// How long an address of the family is.
+    /// Returns the address length in bits.
     fn bits(&self) -> u8 {
         if self.is_ipv6 { 128 } else { 32 }
     }
 
-    /// The place of its last address; the first has 0.
+    /// Returns the offset of the last address. The first address has offset 0.
     pub fn last(&self) -> u128 {
         let fixed = 128 - u32::from(self.bits() - self.prefix);
         u128::MAX.checked_shr(fixed).unwrap_or(0)
     }
 
-    /// The address at a place, which is within the range.
+    /// Returns the address at an offset, which must be within the CIDR.
     pub fn at(&self, offset: u128) -> IpAddr {
         let number = self.first | (offset & self.last());
         match self.is_ipv6 {
@@ -61,25 +63,26 @@ impl IpRange {
         }
     }
 
-    /// The place of an address; `None` where it is in another range.
+    /// Returns the offset of an address, or `None` if it is outside the CIDR.
     pub fn offset_of(&self, address: IpAddr) -> Option<u128> {
         let (is_ipv6, number) = number(address);
         let offset = number.checked_sub(self.first)?;
         (is_ipv6 == self.is_ipv6 && offset <= self.last()).then_some(offset)
     }
 
-    /// Whether a Service can have the address: neither the range's own nor its last one, IPv4's broadcast address.
+    /// Returns true if the address can be allocated to a Service. The network address and the last address (the IPv4
+    /// broadcast address) are excluded.
     pub fn is_allocatable(&self, address: IpAddr) -> bool {
         let offset = self.offset_of(address);
         offset.is_some_and(|offset| offset > 0 && offset < self.last())
     }
 
-    /// Whether they have addresses in common.
+    /// Returns true if the two CIDRs overlap.
     pub fn overlaps(&self, other: &IpRange) -> bool {
         self.offset_of(other.at(0)).is_some() || other.offset_of(self.at(0)).is_some()
     }
 
-    /// All parts of this size, in order; none where the range is smaller.
+    /// Returns all subnets with this prefix length, in order, or none if the CIDR is smaller than that.
     pub fn subnets(self, prefix: u8) -> impl Iterator<Item = IpRange> {
         let is_part = (self.prefix..=self.bits()).contains(&prefix);
         let part = IpRange { prefix, ..self };
@@ -110,7 +113,7 @@ impl fmt::Display for IpRange {
 }
 
 impl FromStr for IpRange {
-    /// What is wrong with the text.
+    /// Description of the parse error.
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<IpRange, &'static str> {
@@ -130,7 +133,7 @@ impl FromStr for IpRange {
     }
 }
 
-/// The ranges of IPv6 of a cluster that has that family.
+/// The IPv6 pod and Service CIDRs of a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ipv6 {
     pub pods: IpRange,
@@ -143,9 +146,9 @@ impl fmt::Display for Ipv6 {
     }
 }
 
-/// Both ranges behind each other: pods' and services'.
+/// Parses `<pod CIDR>,<Service CIDR>`.
 impl FromStr for Ipv6 {
-    /// What is wrong with the text.
+    /// Description of the parse error.
     type Err = String;
 
     fn from_str(text: &str) -> Result<Ipv6, String> {

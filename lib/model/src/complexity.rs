@@ -11,15 +11,15 @@ use crate::kinds::Kind;
 use crate::schema::Schema;
 use crate::status::{FieldError, Status};
 
-/// Deepest nesting of a request body or a patched object: `serde_json`'s limit.
+/// Maximum nesting depth of a request body or a patched object, which is `serde_json`'s limit.
 pub const MAX_DEPTH: usize = trireme_yaml::MAX_DEPTH;
 
-/// Deepest nesting of an object that is stored, with its `managedFields`. The rest of [`MAX_DEPTH`] is for the lists,
-/// tables, watch events and admission reviews that wrap it.
+/// Maximum nesting depth of a stored object, including its `managedFields`. The rest of [`MAX_DEPTH`] is reserved for
+/// the lists, tables, watch events and admission reviews that wrap it.
 pub const MAX_STORED_DEPTH: usize = 120;
 
-/// Most list items that are objects. Each gets defaults, a `managedFields` entry and possibly several errors. The
-/// largest object holds this many only if they average 15 bytes.
+/// Maximum number of list items that are objects. Each gets defaults, a `managedFields` entry and possibly several
+/// errors. An object of the maximum size reaches this count only if the items average 15 bytes.
 pub const MAX_LIST_OBJECTS: usize = 100_000;
 
 /// Limit on the sum of the lengths of all field paths. A CRD of 1.5 MiB reaches about 15 MiB.
@@ -87,7 +87,7 @@ pub(crate) fn too_deep(limit: usize) -> Status {
     ))
 }
 
-/// Returns the levels of nesting; 0 for a scalar.
+/// Returns the nesting depth, which is 0 for a scalar.
 pub(crate) fn depth(value: &Value) -> usize {
     match value {
         Value::Object(map) => 1 + map.values().map(depth).max().unwrap_or(0),
@@ -154,7 +154,8 @@ pub(crate) fn check_regex_cost(
     Err(FieldError::forbidden("spec", detail))
 }
 
-/// Finds patterns by the names that the kinds of [`contains_patterns`] give to their fields.
+/// Sums the compilation cost of all patterns in a value. Patterns are recognized by the field names used in the kinds
+/// for which [`contains_patterns`] is true.
 fn regex_cost(value: &Value) -> u64 {
     match value {
         Value::Array(items) => items.iter().map(regex_cost).sum(),

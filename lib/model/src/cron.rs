@@ -1,8 +1,8 @@
-//! Schedules of cron: when the next time is.
+//! Cron schedules: parsing, and computing the next scheduled time.
 //!
-//! What comes in are the five fields or a nickname such as `@daily`, a time, and the name of a time zone; what goes out
-//! is a time. Zones are those compiled in, so that every server says the same. As in Kubernetes, a time that a clock put
-//! forward leaps over does not come, and one that a clock put back shows twice comes twice.
+//! A schedule has five fields or is a descriptor such as `@daily`. The time zone database is compiled in, so that all
+//! servers compute the same result. As in Kubernetes, a local time that is skipped by a daylight saving change does not
+//! fire, and one that is repeated fires twice.
 
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
@@ -10,7 +10,7 @@ use jiff::{SignedDuration, Timestamp, ToSpan, Zoned};
 
 pub use trireme_formats::time::zone;
 
-/// No schedule has to look further ahead: the 29th of February comes within eight years.
+/// How far to search for the next time. The rarest date, February 29, occurs at least once in eight years.
 const MAX_YEARS_AHEAD: i16 = 9;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,7 +19,7 @@ pub enum Schedule {
     Every(SignedDuration),
 }
 
-/// A bit for each value that matches.
+/// The five cron fields, as bit sets of the matching values.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fields {
     minutes: u64,
@@ -27,7 +27,7 @@ pub struct Fields {
     days: u64,
     months: u64,
     weekdays: u64,
-    /// Where either is a star both have to match, else one of them.
+    /// True if day of month or day of week is `*`. Both must then match; otherwise either one is enough.
     has_wildcard_day: bool,
 }
 
@@ -102,7 +102,7 @@ impl Schedule {
         })))
     }
 
-    /// The first time after `after`; none for a day that no year has, such as the 31st of February.
+    /// Returns the first scheduled time after `after`, or `None` for an impossible date such as February 31.
     pub fn next(&self, after: Timestamp, zone: &TimeZone) -> Option<Timestamp> {
         match self {
             Schedule::Every(period) => {
@@ -125,7 +125,8 @@ impl Fields {
             } else if !self.matches_day(at.datetime()) {
                 at = midnight(&at, at.date().tomorrow().ok()?)?;
             } else if !has(self.hours, at.hour()) {
-                // An hour of the clock on the wall may have begun before this one, or be half an hour long.
+                // Advance to the next full hour of local time. Zone offsets and their changes are not always whole
+                // hours.
                 at = at
                     .checked_add((60 - i64::from(at.minute())).minutes())
                     .ok()?;
@@ -157,7 +158,7 @@ fn has(set: u64, value: i8) -> bool {
     set >> value & 1 == 1
 }
 
-/// The values of a field, and whether it is a star.
+/// Parses a field. Returns the bit set of its values and whether it is a wildcard.
 fn field(text: &str, bounds: &Bounds) -> Result<(u64, bool), ScheduleError> {
     let mut set = 0;
     let mut is_wildcard = false;
@@ -192,7 +193,7 @@ fn range(text: &str, bounds: &Bounds) -> Result<(u64, bool), String> {
         }
         _ => return Err(format!("too many slashes: {text}")),
     };
-    // Every second day is not any day.
+    // `*/2` does not count as a wildcard.
     is_wildcard &= step == 1;
     let (min, max) = (bounds.min, bounds.max);
     match () {
@@ -317,7 +318,7 @@ mod tests {
 
     #[test]
     fn daylight_saving_skips_and_repeats_times() {
-        // 02:30 does not come on the 29th of March, and comes twice on the 25th of October.
+        // 02:30 is skipped on March 29 and occurs twice on October 25.
         let spring = after("30 2 * * *", "2026-03-28T12:00:00Z", "Europe/Berlin");
         assert_eq!(spring[0], "2026-03-30T00:30:00Z");
         let autumn = after("30 2 * * *", "2026-10-24T12:00:00Z", "Europe/Berlin");

@@ -1,7 +1,8 @@
-//! What Kubernetes fills in where a manifest is silent, so that what is stored says everything that is in force.
+//! Defaulting: fills in the fields that a manifest omits, as Kubernetes does, so that the stored object shows every
+//! effective value.
 //!
-//! What a kind fills in stands in its own file (`kinds/`); here is what several share. Only the object itself decides:
-//! values that need other objects or allocation (cluster addresses, node ports) come later.
+//! Each kind's defaults are in its file under `kinds/`; this module has the shared helpers. Defaults depend only on the
+//! object itself. Values that need other objects or allocation, such as cluster IPs and node ports, are set later.
 
 pub(crate) mod pod;
 pub mod zeros;
@@ -11,17 +12,17 @@ use serde_json::{Map, Value};
 use crate::kinds::Kind;
 use crate::meta::map_mut;
 
-/// Fills the defaults in; applying it again changes nothing.
+/// Applies the defaults of a kind. Idempotent.
 pub fn apply(kind: &Kind, object: &mut Value) {
     kind.rules().default(object);
 }
 
-/// The defaults of a TokenRequest: an hour.
+/// Applies the defaults of a TokenRequest: it expires after one hour.
 pub fn token_request(object: &mut Value) {
     default(child(object, "spec"), "expirationSeconds", 3600);
 }
 
-/// The map under `field`, made where it is missing.
+/// Returns the map under `field`, creating it if it is missing.
 pub(crate) fn child<'a>(object: &'a mut Value, field: &str) -> &'a mut Map<String, Value> {
     map_mut(
         map_mut(object)
@@ -30,14 +31,14 @@ pub(crate) fn child<'a>(object: &'a mut Value, field: &str) -> &'a mut Map<Strin
     )
 }
 
-/// Sets the field where it is missing.
+/// Sets the field if it is missing.
 pub(crate) fn default(map: &mut Map<String, Value>, field: &str, value: impl Into<Value>) {
     if !map.contains_key(field) {
         map.insert(field.to_owned(), value.into());
     }
 }
 
-/// Sets the field where it is missing or the empty string: fields that are plain strings in Kubernetes' types.
+/// Sets the field if it is missing or empty. For fields that are non-pointer strings in Kubernetes' Go types.
 pub(crate) fn default_text(map: &mut Map<String, Value>, field: &str, value: &str) {
     if text(map, field).is_empty() {
         map.insert(field.to_owned(), value.into());
@@ -48,7 +49,7 @@ pub(crate) fn text<'a>(map: &'a Map<String, Value>, field: &str) -> &'a str {
     map.get(field).and_then(Value::as_str).unwrap_or("")
 }
 
-/// The elements of a list, or none.
+/// Iterates over the items of a list field, which may be missing.
 pub(crate) fn each<'a>(
     map: Option<&'a mut Map<String, Value>>,
     field: &str,
@@ -59,7 +60,7 @@ pub(crate) fn each<'a>(
         .flatten()
 }
 
-/// The defaults of a pod template in a workload's specification.
+/// Applies the defaults of the pod template in a workload's spec.
 pub(crate) fn template(spec: &mut Map<String, Value>) {
     if let Some(template) = spec.get_mut("template") {
         pod::spec(child(template, "spec"));

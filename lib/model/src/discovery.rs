@@ -1,4 +1,4 @@
-//! Discovery: which groups, kinds and subresources there are, in the aggregated and in the older form.
+//! API discovery: the served groups, resources and subresources, in the aggregated and the legacy format.
 
 use serde_json::{Map, Value, json};
 
@@ -6,7 +6,7 @@ use crate::kinds::{Kind, Kinds, Subresource, group_version};
 use crate::openapi::Document;
 
 fn response_kind((group, version, kind): (&str, &str, &str), own: &Kind) -> Value {
-    // The aggregated form leaves group and version out where they are those of the resource itself.
+    // The aggregated format leaves group and version empty if they are those of the resource itself.
     let (group, version) = if group == own.group() && version == own.version() {
         ("", "")
     } else {
@@ -15,7 +15,7 @@ fn response_kind((group, version, kind): (&str, &str, &str), own: &Kind) -> Valu
     json!({"group": group, "version": version, "kind": kind})
 }
 
-/// What can be done with objects of a kind: no more than to end them where its definition ends.
+/// Returns the verbs of a kind. Create, patch and update are omitted while its CRD is terminating.
 fn verbs(kind: &Kind) -> Vec<&'static str> {
     let mut verbs = kind.verbs().to_vec();
     if kind.is_terminating() {
@@ -54,7 +54,7 @@ fn resource_v2(kind: &Kind) -> Value {
     resource
 }
 
-/// Every group with its versions, the preferred one first.
+/// Returns every group with its versions, the preferred version first.
 fn versions(kinds: &Kinds) -> Vec<(&str, Vec<&str>)> {
     let mut groups: Vec<(&str, Vec<&str>)> = Vec::new();
     for (group, version) in kinds.groups() {
@@ -97,23 +97,24 @@ fn aggregated(kinds: &Kinds, include: impl Fn(&str) -> bool) -> Value {
     })
 }
 
-/// What `/api` answers with when asked for `as=APIGroupDiscoveryList`.
+/// Returns the aggregated discovery response (`as=APIGroupDiscoveryList`) for `/api`.
 pub fn aggregated_core(kinds: &Kinds) -> Value {
     aggregated(kinds, str::is_empty)
 }
 
-/// What `/apis` answers with when asked for `as=APIGroupDiscoveryList`.
+/// Returns the aggregated discovery response (`as=APIGroupDiscoveryList`) for `/apis`.
 pub fn aggregated_apis(kinds: &Kinds) -> Value {
     aggregated(kinds, |group| !group.is_empty())
 }
 
-/// The same as it is sent. Every kubectl begins with it, so it is made once for a table of kinds.
+/// Returns the serialized aggregated discovery response for `/apis`. Every kubectl invocation starts with it, so it is
+/// cached in the kind table.
 pub fn aggregated_document(kinds: &Kinds) -> Document {
     let make = || Document::of(&aggregated_apis(kinds).to_string());
     kinds.documents.discovery.get_or_init(make).clone()
 }
 
-/// What `/api` answers with otherwise. `server_address` is the advertised `host:port`.
+/// Returns the legacy discovery response for `/api`. `server_address` is the advertised `host:port`.
 pub fn api_versions(server_address: &str) -> Value {
     json!({
         "kind": "APIVersions",
@@ -130,7 +131,7 @@ fn group_value(group: &str, versions: &[&str]) -> Value {
     json!({"name": group, "versions": entries, "preferredVersion": entries.first()})
 }
 
-/// What `/apis` answers with otherwise.
+/// Returns the legacy discovery response for `/apis`.
 pub fn api_group_list(kinds: &Kinds) -> Value {
     let groups: Vec<Value> = versions(kinds)
         .into_iter()
@@ -140,7 +141,7 @@ pub fn api_group_list(kinds: &Kinds) -> Value {
     json!({"kind": "APIGroupList", "apiVersion": "v1", "groups": groups})
 }
 
-/// What `/apis/GROUP` answers with.
+/// Returns the response for `/apis/GROUP`.
 pub fn api_group(kinds: &Kinds, group: &str) -> Option<Value> {
     let (group, versions) = versions(kinds)
         .into_iter()
@@ -151,7 +152,7 @@ pub fn api_group(kinds: &Kinds, group: &str) -> Option<Value> {
     Some(value)
 }
 
-/// What `/api/VERSION` and `/apis/GROUP/VERSION` answer with.
+/// Returns the response for `/api/VERSION` or `/apis/GROUP/VERSION`.
 pub fn resources(kinds: &Kinds, group: &str, version: &str) -> Option<Value> {
     let mut list: Vec<Value> = Vec::new();
     for kind in kinds.of_group(group, version) {

@@ -1,4 +1,5 @@
-//! Devices by claim (resource.k8s.io): what the API, the scheduler and the nodes have to agree on.
+//! Dynamic Resource Allocation (DRA, `resource.k8s.io`): constants and helpers shared by the API server, the scheduler
+//! and the nodes.
 
 mod selector;
 
@@ -14,24 +15,25 @@ use crate::meta;
 use crate::validate::{items, text};
 
 pub const GROUP: &str = "resource.k8s.io";
-/// Keeps a claim for as long as it has devices from the scheduler.
+/// Finalizer that protects a ResourceClaim while the scheduler has devices allocated to it.
 pub const FINALIZER: &str = "resource.kubernetes.io/delete-protection";
-/// On a claim that was made from a template: what its pod calls it.
+/// Annotation on a claim generated from a template. Its value is the claim's name in the pod spec.
 pub const POD_CLAIM_ANNOTATION: &str = "resource.kubernetes.io/pod-claim-name";
-/// On a claim that the scheduler made of what a pod's containers have in `resources.limits`.
+/// Annotation on a claim that the scheduler created for the extended resources in a pod's `resources.limits`.
 pub const EXTENDED_ANNOTATION: &str = "resource.kubernetes.io/extended-resource-claim";
-/// With a class's name behind it: the extended resource that every class is.
+/// Prefix of the implicit extended resource name of each DeviceClass, followed by the class name.
 pub const CLASS_RESOURCE_PREFIX: &str = "deviceclass.resource.kubernetes.io/";
-/// On a namespace, with the value `true`: its claims may ask for devices that others have.
+/// Namespace label. If it is `true`, claims in the namespace may request admin access to devices that are in use by
+/// others.
 pub const ADMIN_LABEL: &str = "resource.kubernetes.io/admin-access";
 
-/// Devices of one claim. This and the next are Kubernetes' limits.
+/// Maximum number of devices allocated to one claim, as in Kubernetes.
 pub const MAX_ALLOCATION_RESULTS: usize = 32;
-/// Pods that have one claim at a time.
+/// Maximum number of pods that can reserve one claim at a time, as in Kubernetes.
 pub const MAX_CONSUMERS: usize = 256;
 
-/// A pod's claims with the names of their objects: `None` for one that has not been made from its template yet. Left out are
-/// those of which the pod's status says that none is needed.
+/// Returns a pod's claims with the names of their ResourceClaims. The name is `None` if the claim has not been
+/// generated from its template yet. Claims that the pod's status marks as not needed are skipped.
 pub fn claims_of(pod: &Pod) -> impl Iterator<Item = (&PodResourceClaim, Option<&str>)> {
     let entries = pod
         .spec
@@ -60,20 +62,21 @@ pub fn is_reserved_for(claim: &ResourceClaim, pod: &Pod) -> bool {
     consumers.any(|consumer| Some(&consumer.uid) == pod.metadata.uid.as_ref())
 }
 
-/// Whether the pod is the claim's controller, as it has to be of one from a template.
+/// Returns true if the pod is the claim's controller, which is required for claims generated from a template.
 pub fn is_controlled_by(claim: &ResourceClaim, pod: &Pod) -> bool {
     let mut owners = claim.metadata.owner_references.iter().flatten();
     owners.any(|it| it.controller == Some(true) && Some(&it.uid) == pod.metadata.uid.as_ref())
 }
 
-/// The devices that a claim has.
+/// Returns the devices allocated to a claim.
 pub fn results_of(claim: &ResourceClaim) -> &[DeviceRequestAllocationResult] {
     let allocation = claim.status.as_ref().and_then(|it| it.allocation.as_ref());
     let results = allocation.and_then(|it| it.devices.as_ref()?.results.as_deref());
     results.unwrap_or_default()
 }
 
-/// Driver, pool and name of the devices that a claim has to itself: neither in shares, nor to look after them.
+/// Returns driver, pool and name of the devices that are allocated exclusively to a claim, which excludes shared and
+/// admin-access allocations.
 pub fn exclusive_devices(claim: &Value) -> BTreeSet<[&str; 3]> {
     let results = items(&claim["status"]["allocation"]["devices"]["results"]).iter();
     results
@@ -82,7 +85,7 @@ pub fn exclusive_devices(claim: &Value) -> BTreeSet<[&str; 3]> {
         .collect()
 }
 
-/// Why a claim cannot have its devices beside another one.
+/// Returns an error message if two different claims are both allocated the same device exclusively.
 pub fn allocation_conflict(claim: &Value, other: &Value) -> Option<String> {
     let (own, others) = (exclusive_devices(claim), exclusive_devices(other));
     let device = own.intersection(&others).next()?.join("/");

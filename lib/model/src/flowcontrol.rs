@@ -1,24 +1,26 @@
-//! The priority levels and flow schemas that every cluster has, with Kubernetes 1.36's names, precedences and shares.
+//! API Priority and Fairness: the default PriorityLevelConfigurations and FlowSchemas, with the names, precedences and
+//! shares of Kubernetes 1.36.
 //!
-//! Two levels and two schemas cannot be changed: they keep a way in for administrators, and something for requests that no
-//! other schema is for. The others are suggestions. As long as the annotation [`AUTO_UPDATE`] says so, they follow the release.
+//! Two levels and two schemas are mandatory and cannot be changed: `exempt` keeps the API available to administrators,
+//! and `catch-all` handles requests that match no other schema. The others are suggested, and are updated with each
+//! release while their [`AUTO_UPDATE`] annotation is `true`.
 
 use serde_json::{Value, json};
 
 use crate::kinds::{FLOW_SCHEMA, Kind, PRIORITY_LEVEL_CONFIGURATION};
 use crate::meta;
 
-/// `true`: the cluster keeps the object's specification as this release has it; `false`: it is the user's.
+/// If `true`, the server keeps the object's spec at this release's default. If `false`, the user manages it.
 pub const AUTO_UPDATE: &str = "apf.kubernetes.io/autoupdate-spec";
-/// Level and schema of those who are never refused.
+/// The name of the priority level and flow schema for requests that are never limited.
 pub const EXEMPT: &str = "exempt";
-/// Level and schema of what no other schema is for.
+/// The name of the priority level and flow schema for requests that match no other schema.
 pub const CATCH_ALL: &str = "catch-all";
 
-/// Requests that wait in one queue at most.
+/// Maximum number of requests waiting in one queue.
 const QUEUE_LENGTH: i64 = 50;
-/// Name, shares, percent of them that others may borrow, and queues with the size of a hand. Without queues, requests are
-/// refused when there is no seat.
+/// The limited priority levels: name, nominal shares, lendable percent, and queue count with hand size. A level without
+/// queues rejects requests when no seat is free.
 const LEVELS: [(&str, i64, i64, Option<(i64, i64)>); 7] = [
     (CATCH_ALL, 5, 0, None),
     ("global-default", 20, 50, Some((128, 6))),
@@ -29,7 +31,7 @@ const LEVELS: [(&str, i64, i64, Option<(i64, i64)>); 7] = [
     ("workload-low", 100, 90, Some((128, 6))),
 ];
 
-/// All of them, levels first.
+/// Returns all default objects, priority levels first.
 pub fn objects() -> Vec<Value> {
     let exempt = json!({
         "type": "Exempt",
@@ -56,13 +58,13 @@ pub fn objects() -> Vec<Value> {
     objects
 }
 
-/// What one of them says today; `None` for an object that is none of them.
+/// Returns this release's default object of the given kind and name, if there is one.
 pub fn default_object(kind: &Kind, name: &str) -> Option<Value> {
     let mut objects = objects().into_iter();
     objects.find(|it| meta::kind(it) == kind.kind() && meta::name(it) == name)
 }
 
-/// Whether an object of this name is one that nobody may change.
+/// Returns true if the name is that of a mandatory object, which cannot be changed.
 pub fn is_mandatory(name: &str) -> bool {
     [EXEMPT, CATCH_ALL].contains(&name)
 }

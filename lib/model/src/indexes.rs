@@ -1,8 +1,8 @@
-//! Sets of indexes as Kubernetes writes them: `1,3-5,7`.
+//! Sets of Job completion indexes in Kubernetes' interval format, such as `1,3-5,7`.
 
 use std::fmt;
 
-/// Ranges with both ends, in order, none touching the next.
+/// Inclusive ranges in ascending order, neither overlapping nor adjacent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Indexes(Vec<(i64, i64)>);
 
@@ -18,7 +18,7 @@ pub enum IndexesError {
 }
 
 impl Indexes {
-    /// Reads a text whose indexes have to lie below `limit`, in order, and says what is wrong with it.
+    /// Parses a list of indexes, which must be in increasing order and below `limit`.
     pub fn parse(text: &str, limit: i64) -> Result<Indexes, IndexesError> {
         let mut indexes = Indexes::default();
         let mut last = -1;
@@ -44,7 +44,8 @@ impl Indexes {
         Ok(indexes)
     }
 
-    /// As [`Indexes::parse`] for what a program wrote: what lies beyond the limit is left out, as is what is no index.
+    /// Like [`Indexes::parse`], but for controller-written values: skips invalid entries and indexes at or above
+    /// `limit`.
     pub fn parse_lenient(text: &str, limit: i64) -> Indexes {
         let mut indexes = Indexes::default();
         for part in text.split(',') {
@@ -87,7 +88,7 @@ impl Indexes {
         self.0.iter().map(|(first, last)| last - first + 1).sum()
     }
 
-    /// Those below `limit` that are not here, in order.
+    /// Returns the indexes below `limit` that are not in the set, in order.
     pub fn missing(&self, limit: i64) -> impl Iterator<Item = i64> {
         let mut next = 0;
         let mut ranges = Vec::new();

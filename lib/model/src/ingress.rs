@@ -1,5 +1,5 @@
-//! What an Ingress says to its controller beside its specification: annotations of ingress-nginx, which many charts
-//! have, whoever serves them. Those that have an effect here mean what they mean there.
+//! Support for ingress-nginx annotations, which many Helm charts set regardless of the controller. The supported ones
+//! have the same meaning as in ingress-nginx.
 
 mod access_control;
 pub mod classes;
@@ -8,7 +8,7 @@ use regex::{Regex, RegexBuilder};
 
 pub use access_control::is_access_control;
 
-/// The controller of the classes that this cluster's own gateway serves.
+/// The controller name of IngressClasses that the built-in gateway serves.
 pub const CONTROLLER: &str = "trireme.dev/ingress";
 
 const PREFIX: &str = "nginx.ingress.kubernetes.io/";
@@ -18,7 +18,8 @@ const SSL_REDIRECT: &str = "nginx.ingress.kubernetes.io/ssl-redirect";
 const FORCE_SSL_REDIRECT: &str = "nginx.ingress.kubernetes.io/force-ssl-redirect";
 const SUPPORTED: [&str; 4] = [REWRITE_TARGET, USE_REGEX, SSL_REDIRECT, FORCE_SSL_REDIRECT];
 
-/// Of a compiled expression; half of what proxies take, so that none refuses one, and with it everybody's routes.
+/// Size limit for a compiled path regex. It is half of the proxies' limit, so that a proxy never rejects a regex and
+/// with it the routes of all Ingresses.
 const MAX_REGEX_BYTES: usize = 128 * 1024;
 
 /// Returns why the built-in gateway does not serve an Ingress with these access-control annotations.
@@ -31,7 +32,7 @@ pub fn access_control_message(annotations: &[&str]) -> String {
     )
 }
 
-/// See the module's page.
+/// The supported ingress-nginx annotations of one Ingress.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Annotations<'a> {
     rewrite_target: &'a str,
@@ -40,25 +41,25 @@ pub struct Annotations<'a> {
     force_ssl_redirect: bool,
 }
 
-/// What the annotations make of a rule's path.
+/// How a rule's path is matched and rewritten, given the annotations.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Location {
-    /// The path is a regular expression: this one, for the whole of a request's path.
+    /// If the path is a regular expression, the regex that must match the whole request path.
     pub expression: Option<String>,
     pub rewrite: Option<Rewrite>,
 }
 
-/// Another path for a request's, in RE2's spelling.
+/// A path rewrite in RE2 syntax.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rewrite {
-    /// Takes in the whole path.
+    /// Matches the whole path.
     pub pattern: String,
-    /// `\1` is the pattern's first group.
+    /// The replacement, in which `\1` is the pattern's first capture group.
     pub substitution: String,
 }
 
 impl<'a> Annotations<'a> {
-    /// `annotation` answers one by its name.
+    /// Reads the supported annotations. `annotation` looks up a value by name.
     pub fn read(annotation: impl Fn(&str) -> Option<&'a str>) -> Annotations<'a> {
         let is_set = |name| annotation(name) == Some("true");
         Annotations {
@@ -69,23 +70,23 @@ impl<'a> Annotations<'a> {
         }
     }
 
-    /// Whether an annotation is ingress-nginx' and has no effect here.
+    /// Returns true for an ingress-nginx annotation that is not supported and has no effect.
     pub fn is_unsupported(name: &str) -> bool {
         name.starts_with(PREFIX) && !SUPPORTED.contains(&name)
     }
 
-    /// Whether requests in the clear are sent to https.
+    /// Returns true if plaintext requests are redirected to HTTPS.
     pub fn redirects(&self, has_certificate: bool) -> bool {
         self.force_ssl_redirect || (self.ssl_redirect && has_certificate)
     }
 
-    /// What becomes of a path, or why it is no expression. Of a path that is one, a request's needs to have no more than
-    /// the beginning, in any case; `is_exact` says that it is none.
+    /// Returns how a path is matched and rewritten, or an error if it is an invalid regex. A regex matches a prefix of
+    /// the request path, ignoring case. If `is_exact` is true, the path is never treated as a regex.
     pub fn location(&self, path: &str, is_exact: bool) -> Result<Location, InvalidPath> {
         let is_expression = !is_exact && (self.use_regex || self.rewrite_target.contains('$'));
         let (expression, groups) = match is_expression {
             true => {
-                // By itself as well: it must not end the group that it stands in.
+                // Compile the path alone too, so that it cannot close the group that wraps it.
                 compile_regex(path)?;
                 let whole = format!("(?i:{path}).*");
                 let groups = compile_regex(&whole)?.captures_len() - 1;
@@ -115,13 +116,13 @@ fn compile_regex(expression: &str) -> Result<Regex, InvalidPath> {
         .build();
     built.map_err(|error| {
         let text = error.to_string();
-        // The lines before the last show the place.
+        // Keep only the last line. The earlier ones mark the error position.
         let last = text.lines().last().unwrap_or_default();
         InvalidPath(last.trim_start_matches("error: ").to_owned())
     })
 }
 
-/// `$1` becomes `\1`, or nothing where there is no such group.
+/// Converts `$1` to `\1`. References to groups that do not exist are dropped.
 fn substitution(target: &str, groups: usize) -> String {
     let mut out = String::with_capacity(target.len());
     let mut chars = target.chars().peekable();
@@ -156,7 +157,7 @@ mod tests {
         })
     }
 
-    /// The path that a request's becomes; nothing where the rule is not for it.
+    /// Returns the rewritten request path, or `None` if the rule does not match.
     fn rewritten(target: &'static str, path: &str, request: &str) -> Option<String> {
         let location = parse_annotations(&[("rewrite-target", target)]).location(path, false);
         let location = location.expect("a valid regex");

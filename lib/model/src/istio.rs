@@ -1,10 +1,10 @@
-//! Istio's kinds, its options and the Gateway API's kinds as types: what the control plane of the mesh reads.
+//! Typed representations of Istio resources, the mesh configuration and Gateway API resources, as read by the mesh
+//! control plane.
 //!
-//! Field names, defaults and meanings are those of Istio 1.2x's API, whatever version (v1, v1beta1, v1alpha3) an object
-//! was written in: all three are one form. What users of older releases write is brought to today's by [`normalize`]
-//! before anything else looks at it, so these types know only today's spelling.
+//! Field names, defaults and meanings follow the Istio 1.2x API. The versions v1, v1beta1 and v1alpha3 share one
+//! schema. [`normalize`] first converts fields of older Istio releases, so these types contain only the current fields.
 //!
-//! Absent scalars are zero or empty as in proto3; where Istio tells absence from zero, the field is an `Option`.
+//! As in proto3, absent scalars are zero or empty. A field is an `Option` where Istio distinguishes absence from zero.
 
 #[macro_use]
 mod message;
@@ -44,10 +44,10 @@ pub use traffic_policy::*;
 pub use trireme_formats::duration::{Duration, DurationError};
 pub use virtual_service::*;
 
-/// API group of those that say where requests go.
+/// The API group of Istio's traffic management resources.
 pub const GROUP: &str = "networking.istio.io";
 
-/// Every API group of the mesh.
+/// All API groups that configure the mesh.
 pub const GROUPS: [&str; 6] = [
     GROUP,
     SECURITY_GROUP,

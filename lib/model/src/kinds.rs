@@ -1,12 +1,12 @@
-//! Kinds: what the API serves, and where to find what is particular to each.
+//! The kinds that the API serves, and their kind-specific behaviour.
 //!
-//! A [`Kind`] is a cheap handle on a row (names, scope, verbs, subresources) and its [`Rules`]: defaults, strategy,
-//! validation, columns, selectors, roles. A built-in kind is one file below this module and one line in
-//! [`built_in!`]; a custom one is made from its definition ([`custom`]). Nothing outside asks for a kind by its name
-//! alone: two groups may have the same one.
+//! A [`Kind`] is a cheap handle to a row of metadata (names, scope, verbs, subresources) and to its [`Rules`]:
+//! defaulting, create and update strategy, validation, table columns, field selectors and RBAC grants. Each built-in
+//! kind has one file below this module and one line in [`built_in!`]. Custom kinds come from CRDs ([`custom`]). Kinds
+//! are never looked up by name alone, because two groups can use the same name.
 //!
-//! [`Kinds`] is the table of all that is served at one moment: an immutable value that a request holds from its first
-//! line to its last, and that is replaced as a whole when definitions come and go.
+//! [`Kinds`] is an immutable snapshot of all served kinds. A request holds one snapshot for its whole duration, and the
+//! snapshot is replaced when CRDs change.
 
 mod admissionregistration;
 mod apiextensions;
@@ -67,19 +67,19 @@ pub use row::{Row, Subresource, Type};
 pub use rules::{Errors, Grants, Rules};
 pub use table::{Kinds, KindsError};
 
-/// A kind in one of its versions. Two handles are equal when group, version and kind are.
+/// A kind in one API version. Two handles are equal if group, version and kind are.
 #[derive(Clone)]
 pub struct Kind(Origin);
 
-/// What is known when the program is compiled, and what a definition brings.
+/// Whether a kind is compiled in or defined by a CRD.
 #[derive(Clone)]
 enum Origin {
     BuiltIn(&'static Row),
     Custom(Custom),
 }
 
-/// Makes the constants by which code names built-in kinds, and the table of them, in the order in which discovery lists
-/// groups, their versions (the preferred one first) and, within a version, resources.
+/// Declares a constant for each built-in kind, and the table of all of them. The order is the discovery order of
+/// groups, of their versions (preferred first) and of the resources in a version.
 macro_rules! built_in {
     ($($name:ident: $row:path,)*) => {
         $(pub const $name: &Kind = &Kind(Origin::BuiltIn(&$row));)*
@@ -214,7 +214,7 @@ built_in! {
 impl PartialEq for Kind {
     fn eq(&self, other: &Kind) -> bool {
         match (&self.0, &other.0) {
-            // A built-in kind has one row.
+            // Each built-in kind has exactly one row, so comparing pointers is enough.
             (Origin::BuiltIn(one), Origin::BuiltIn(other)) => std::ptr::eq(*one, *other),
             _ => self.identity() == other.identity(),
         }
@@ -242,7 +242,7 @@ impl fmt::Debug for Kind {
     }
 }
 
-/// Answers a field of the row or of the definition.
+/// Declares getters that read a field from the built-in row or from the CRD.
 macro_rules! named {
     ($($(#[$doc:meta])* $name:ident,)*) => {
         $($(#[$doc])* pub fn $name(&self) -> &str {
@@ -264,17 +264,17 @@ impl Kind {
     }
 
     named! {
-        /// API group; empty for core.
+        /// Returns the API group, which is empty for the core group.
         group,
         version,
         kind,
-        /// The resource, as paths and roles name it.
+        /// Returns the plural resource name, as used in URL paths and RBAC rules.
         plural,
         singular,
-        /// Where objects are kept, without a trailing slash; two kinds with the same storage are two views of it.
-        /// Empty for kinds that are answered and never stored.
+        /// Returns the storage key prefix, without a trailing slash. Kinds with the same prefix are views of the same
+        /// objects. Empty for kinds that are never stored.
         storage,
-        /// Go package path of the type in Kubernetes' OpenAPI, such as `io.k8s.api.core.v1`.
+        /// Returns the package of the type in Kubernetes' OpenAPI, such as `io.k8s.api.core.v1`.
         package,
     }
 
@@ -313,7 +313,7 @@ impl Kind {
         }
     }
 
-    /// What is particular to this kind.
+    /// Returns the kind-specific behaviour.
     pub fn rules(&self) -> &dyn Rules {
         match &self.0 {
             Origin::BuiltIn(row) => row.rules,
@@ -321,7 +321,7 @@ impl Kind {
         }
     }
 
-    /// The form of its objects.
+    /// Returns the schema of the kind's objects.
     pub fn schema(&self) -> Schema<'_> {
         match &self.0 {
             Origin::BuiltIn(_) => match tree::tree().index(&self.openapi_name()) {
@@ -336,12 +336,12 @@ impl Kind {
         (self.group(), self.version(), self.kind())
     }
 
-    /// `v1` for core, `group/version` otherwise.
+    /// Returns `v1` for the core group and `group/version` otherwise.
     pub fn api_version(&self) -> String {
         group_version(self.group(), self.version())
     }
 
-    /// Storage key of one object. Cluster-scoped kinds ignore `namespace`.
+    /// Returns the storage key of an object. Cluster-scoped kinds ignore `namespace`.
     pub fn key(&self, namespace: &str, name: &str) -> String {
         if self.is_namespaced() {
             format!("{}/{namespace}/{name}", self.storage())
@@ -350,7 +350,7 @@ impl Kind {
         }
     }
 
-    /// Prefix of the storage keys of all objects, or of those of one namespace; ends with a slash.
+    /// Returns the storage key prefix of all objects, or of those in one namespace. It ends with a slash.
     pub fn prefix(&self, namespace: Option<&str>) -> String {
         match namespace {
             Some(namespace) if self.is_namespaced() => format!("{}/{namespace}/", self.storage()),
@@ -358,7 +358,7 @@ impl Kind {
         }
     }
 
-    /// Namespace and name in a storage key of this kind; the namespace is empty for cluster-scoped kinds.
+    /// Splits a storage key of this kind into namespace and name. The namespace is empty for cluster-scoped kinds.
     pub fn parse_key<'a>(&self, key: &'a str) -> Option<(&'a str, &'a str)> {
         let rest = key.strip_prefix(self.storage())?.strip_prefix('/')?;
         let (namespace, name) = if self.is_namespaced() {
@@ -369,12 +369,12 @@ impl Kind {
         (!name.is_empty() && !name.contains('/')).then_some((namespace, name))
     }
 
-    /// `deployments.apps`, or `pods` for core: how status messages and RBAC name the resource.
+    /// Returns the resource as status messages and RBAC name it: `deployments.apps`, or `pods` for the core group.
     pub fn group_resource(&self) -> String {
         in_group(self.plural(), self.group())
     }
 
-    /// `Deployment.apps`, or `Pod` for core: how `is invalid` messages name the kind.
+    /// Returns the kind as `is invalid` messages name it: `Deployment.apps`, or `Pod` for the core group.
     pub fn group_kind(&self) -> String {
         in_group(self.kind(), self.group())
     }
@@ -386,7 +386,8 @@ impl Kind {
         }
     }
 
-    /// The kind in whose form objects of this one are stored: itself, but for the further views of a storage.
+    /// Returns the storage version of this kind, which is the kind itself unless it is an additional view of the same
+    /// objects.
     pub fn stored(&self) -> Kind {
         match &self.0 {
             Origin::BuiltIn(row) => row.stored.map_or_else(|| self.clone(), Kind::built_in),
@@ -394,8 +395,8 @@ impl Kind {
         }
     }
 
-    /// The kind in whose form an object of this one is changed: the stored one, but for defined kinds, each version of which
-    /// has rules of its own.
+    /// Returns the version in which objects are modified and validated. That is the storage version, except for CRD
+    /// kinds, where each version has its own rules.
     pub fn working_version(&self) -> Kind {
         match self.is_from_crd() {
             true => self.clone(),
@@ -403,7 +404,7 @@ impl Kind {
         }
     }
 
-    /// Brings an object from the form of this kind to the one it is changed in.
+    /// Converts an object from this kind's version to the working version.
     pub fn to_stored(&self, object: &mut Value) {
         let working = self.working_version();
         if working != *self {
@@ -412,7 +413,7 @@ impl Kind {
         }
     }
 
-    /// Brings an object from the form that it is changed in to that of this kind.
+    /// Converts an object from the working version to this kind's version.
     pub fn to_served(&self, object: &mut Value) {
         if self.working_version() != *self {
             self.rules().to_served(object);
@@ -420,17 +421,17 @@ impl Kind {
         }
     }
 
-    /// Whether this is one of Istio's kinds, or of the Gateway API's.
+    /// Returns true for Istio and Gateway API kinds.
     pub fn is_istio(&self) -> bool {
         crate::istio::GROUPS.contains(&self.group())
     }
 
-    /// Whether a definition brought this kind, and not the program.
+    /// Returns true if a CRD defines this kind.
     pub fn is_from_crd(&self) -> bool {
         matches!(self.0, Origin::Custom(_))
     }
 
-    /// The definition that brought this kind.
+    /// Returns the name of the CRD that defines this kind, if any.
     pub fn crd_name(&self) -> Option<&str> {
         match &self.0 {
             Origin::BuiltIn(_) => None,
@@ -438,28 +439,30 @@ impl Kind {
         }
     }
 
-    /// Whether objects can no longer be made, because the definition is on its way out.
+    /// Returns true if the kind's CRD is being deleted, so that objects cannot be created.
     pub fn is_terminating(&self) -> bool {
         matches!(&self.0, Origin::Custom(custom) if custom.is_terminating())
     }
 
-    /// Whether clients know this kind as a custom resource: without a protobuf form and without strategic merge patches.
+    /// Returns true if clients treat this kind as a custom resource, which has no protobuf encoding and no strategic
+    /// merge patch.
     pub fn is_custom(&self) -> bool {
         let is_third_party = [coscheduling::GROUP, crate::metallb::GROUP].contains(&self.group());
         self.is_from_crd() || self.is_istio() || self.is_metrics() || is_third_party
     }
 
-    /// Answered but never stored (access reviews, measurements).
+    /// Returns true if objects of this kind are never stored, like access reviews and metrics.
     pub fn is_virtual(&self) -> bool {
         self.storage().is_empty()
     }
 
-    /// Made whenever it is read: measurements, and views of what this cluster does in its own way.
+    /// Returns true if objects are computed on each read: metrics, and read-only views of state that Trireme keeps
+    /// elsewhere.
     pub fn is_computed(&self) -> bool {
         self.is_virtual() && self.has_verb("list")
     }
 
-    /// Made of what nodes measure.
+    /// Returns true for the resource metrics kinds (`metrics.k8s.io`), which are computed from node measurements.
     pub fn is_metrics(&self) -> bool {
         self.is_computed() && self.group() == metrics::GROUP
     }
@@ -474,7 +477,7 @@ impl Kind {
         self.verbs().contains(&verb)
     }
 
-    /// Group, version and kind of what is sent to and answered by a subresource.
+    /// Returns group, version and kind of a subresource's request and response bodies.
     pub fn subresource_gvk(&self, subresource: &Subresource) -> (&str, &str, &str) {
         match &subresource.answer {
             Some(other) => (other.group, other.version, other.kind),
@@ -482,17 +485,17 @@ impl Kind {
         }
     }
 
-    /// Name of the type in OpenAPI, such as `io.k8s.api.apps.v1.Deployment`.
+    /// Returns the name of the type in OpenAPI, such as `io.k8s.api.apps.v1.Deployment`.
     pub fn openapi_name(&self) -> String {
         format!("{}.{}", self.package(), self.kind())
     }
 
-    /// Name of the type of its lists.
+    /// Returns the OpenAPI name of the kind's list type.
     pub fn list_openapi_name(&self) -> String {
         format!("{}.{}", self.package(), self.list_kind())
     }
 
-    /// The schema that the definition gives for this version.
+    /// Returns the schema that the CRD specifies for this version, or `None` for a built-in kind.
     pub(crate) fn crd_schema(&self) -> Option<Value> {
         match &self.0 {
             Origin::BuiltIn(_) => None,
@@ -500,7 +503,8 @@ impl Kind {
         }
     }
 
-    /// Whether an owner reference, or another reference by API version and kind, names this kind, in any version.
+    /// Returns true if a reference by API version and kind, such as an owner reference, refers to this kind in any
+    /// version.
     pub fn is_named_by(&self, api_version: &str, kind: &str) -> bool {
         let group = api_version.split_once('/').map_or("", |(group, _)| group);
         group == self.group() && kind == self.kind()
@@ -560,7 +564,7 @@ fn in_group(name: &str, group: &str) -> String {
     }
 }
 
-/// `v1` for core, `group/version` otherwise.
+/// Returns `v1` for the core group and `group/version` otherwise.
 pub fn group_version(group: &str, version: &str) -> String {
     if group.is_empty() {
         version.to_owned()

@@ -1,17 +1,17 @@
-//! The objects of the cluster: what they are, what is allowed in them, and how they change.
+//! The Kubernetes API object model: types, defaulting, validation, patching, conversion and printing.
 //!
-//! In: JSON values (and the bytes they came as). Out: the same values checked, defaulted, validated,
-//! patched, converted or printed, or a [`status::Status`] in Kubernetes' own words saying why not.
+//! Functions take JSON values (or their encoded bytes) and return the processed values, or a [`status::Status`] with
+//! the same error text as Kubernetes.
 //!
-//! One table of kinds ([`kinds`]) drives everything else: discovery, OpenAPI, schema checks, storage keys,
-//! protobuf decoding and printing. A kind is a file there, with its row and its rules; what several kinds share is in
+//! A single registry of kinds ([`kinds`]) drives discovery, OpenAPI, schema checks, storage keys, protobuf decoding and
+//! printing. Each kind has a file there with its registry entry and its rules. Logic shared between kinds is in
 //! `defaults/` and `validate/`.
 //!
-//! Invariants: every function here is pure (no clock, no randomness: `now` and `uid` are passed in), total on
-//! any input, and deterministic: maps are sorted, so equal objects have equal bytes on every server.
+//! Invariants: every function is pure (no clock or randomness: `now` and `uid` are parameters), handles any input, and
+//! is deterministic. Maps are sorted, so equal objects encode to the same bytes on every server.
 //!
-//! Deliberately absent: storage, HTTP, admission that needs other objects (service accounts), and
-//! allocation of addresses: those live in `server/`.
+//! Storage, HTTP, admission that depends on other objects (such as service accounts) and IP address allocation are in
+//! `server/`.
 
 #![forbid(unsafe_code)]
 

@@ -1,4 +1,5 @@
-//! LimitRanges applied: what containers get that ask for nothing, and which amounts are out of range.
+//! LimitRange enforcement, as in the LimitRanger admission plugin: applies default requests and limits, and checks the
+//! constraints.
 
 use std::collections::BTreeMap;
 
@@ -13,10 +14,10 @@ use crate::quota::{Amounts, limits, read, requests};
 use crate::typed::Typed;
 use crate::validate::text;
 
-/// Says which amounts are not the pod's author's.
+/// Annotation that lists the requests and limits that were set by defaulting.
 const ANNOTATION: &str = "kubernetes.io/limit-ranger";
 
-/// What a LimitRange has against a pod or a claim; nothing against other kinds.
+/// Returns the LimitRange violations of a pod or PersistentVolumeClaim. Other kinds have none.
 pub fn violations(kind: &Kind, object: &Value, range: &Range) -> Result<Vec<String>> {
     let items = range.spec.as_ref().map(|spec| spec.limits.as_slice());
     let items = items.unwrap_or_default().iter();
@@ -31,14 +32,14 @@ pub fn violations(kind: &Kind, object: &Value, range: &Range) -> Result<Vec<Stri
     }
 }
 
-/// Gives each container the defaults of a LimitRange, and notes which. Twice is as once.
+/// Applies a LimitRange's defaults to each container and records them in an annotation. Idempotent.
 pub fn apply_defaults(pod: &mut Value, range: &Range) {
     let items = range.spec.as_ref().map(|spec| spec.limits.as_slice());
     let mut defaults = items
         .unwrap_or_default()
         .iter()
         .filter(|item| item.type_ == "Container");
-    // A range has one item of each type.
+    // A LimitRange has at most one item of each type.
     let Some(item) = defaults.next() else { return };
     let mut message = Vec::new();
     for (list, noun) in [
@@ -66,7 +67,7 @@ pub fn apply_defaults(pod: &mut Value, range: &Range) {
     }
 }
 
-/// Adds the amounts that a container lacks; answers their names.
+/// Adds the requests or limits that a container lacks, and returns their resource names.
 fn set_missing<'a>(
     container: &mut Value,
     side: &str,
@@ -106,7 +107,7 @@ fn check_pod(item: &LimitRangeItem, pod: &Pod) -> Vec<String> {
     }
 }
 
-/// Claims have no limits beside what they ask for.
+/// Checks a PersistentVolumeClaim. Only its requests are constrained; it has no limits.
 fn check_claim(item: &LimitRangeItem, claim: &PersistentVolumeClaim) -> Vec<String> {
     if item.type_ != "PersistentVolumeClaim" {
         return Vec::new();
@@ -131,7 +132,7 @@ fn check_claim(item: &LimitRangeItem, claim: &PersistentVolumeClaim) -> Vec<Stri
     min.chain(max).collect()
 }
 
-/// Everything that is wrong about these amounts, in Kubernetes' words.
+/// Returns all violations of one LimitRange item, with the same messages as Kubernetes.
 fn check(item: &LimitRangeItem, requests: &Amounts, limits: &Amounts) -> Vec<String> {
     let mut errors = Vec::new();
     for (name, min) in read(item.min.as_ref()) {
@@ -186,9 +187,9 @@ fn check_minimum(
     Some(format!("{message}, but limit is {limit}"))
 }
 
-/// How many times its request a limit is, if that is too often.
+/// Returns the limit-to-request ratio if it exceeds `ratio`.
 fn excess_ratio(ratio: Quantity, request: Quantity, limit: Quantity) -> Option<f64> {
-    // Both sides times the request, so that nothing is rounded.
+    // Multiply both sides by the request to avoid rounding.
     let allowed = ratio.milli().saturating_mul(request.nanos());
     #[allow(
         clippy::cast_precision_loss,

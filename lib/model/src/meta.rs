@@ -1,7 +1,7 @@
-//! Reading and writing an object's metadata in place.
+//! Accessors for the `metadata` of a JSON object.
 //!
-//! Readers answer the empty value where a field is missing or of another type, so that they are safe on anything;
-//! whether the object is well formed is [`crate::schema`]'s question.
+//! Getters return the empty value if a field is missing or has the wrong type, so they are safe on any input.
+//! [`crate::schema`] checks that an object is well formed.
 
 mod unmanaged;
 
@@ -32,7 +32,7 @@ fn text_map(object: &Value, field: &str) -> BTreeMap<String, String> {
     }
 }
 
-/// The metadata map, made where it is missing. A value that is not an object becomes one.
+/// Returns the metadata map, creating it if it is missing. A value that is not an object is replaced by one.
 pub fn metadata_mut(object: &mut Value) -> &mut Map<String, Value> {
     map_mut(
         map_mut(object)
@@ -41,7 +41,7 @@ pub fn metadata_mut(object: &mut Value) -> &mut Map<String, Value> {
     )
 }
 
-/// The value as a map; anything that is not an object is replaced by an empty one.
+/// Returns the value as a map, first replacing a non-object value with an empty object.
 pub fn map_mut(value: &mut Value) -> &mut Map<String, Value> {
     if !value.is_object() {
         *value = Value::Object(Map::new());
@@ -103,7 +103,7 @@ pub fn labels(object: &Value) -> BTreeMap<String, String> {
     text_map(object, "labels")
 }
 
-/// One label, without copying the map.
+/// Returns one label without copying the map.
 pub fn label<'a>(object: &'a Value, key: &str) -> Option<&'a str> {
     object.get("metadata")?.get("labels")?.get(key)?.as_str()
 }
@@ -112,7 +112,7 @@ pub fn annotations(object: &Value) -> BTreeMap<String, String> {
     text_map(object, "annotations")
 }
 
-/// One annotation, without copying the map.
+/// Returns one annotation without copying the map.
 pub fn annotation<'a>(object: &'a Value, key: &str) -> Option<&'a str> {
     object
         .get("metadata")?
@@ -134,7 +134,7 @@ pub fn owner_references(object: &Value) -> Vec<Value> {
     list(object, "ownerReferences").to_vec()
 }
 
-/// The owner reference marked `controller: true`.
+/// Returns the owner reference with `controller: true`.
 pub fn controller_of(object: &Value) -> Option<&Value> {
     list(object, "ownerReferences").iter().find(|owner| {
         owner
@@ -200,7 +200,7 @@ pub fn set_deletion(object: &mut Value, at: jiff::Timestamp, grace_seconds: i64)
     set(object, "deletionGracePeriodSeconds", grace_seconds.into());
 }
 
-/// An empty map removes the field, as Kubernetes never shows an empty one.
+/// Sets the labels. An empty map removes the field, because Kubernetes omits empty maps.
 pub fn set_labels(object: &mut Value, labels: &BTreeMap<String, String>) {
     set_text_map(object, "labels", labels);
 }
@@ -235,7 +235,7 @@ fn set_text_map(object: &mut Value, field: &str, map: &BTreeMap<String, String>)
     }
 }
 
-/// An empty list removes the field.
+/// Sets the finalizers. An empty list removes the field.
 pub fn set_finalizers(object: &mut Value, finalizers: &[String]) {
     if finalizers.is_empty() {
         metadata_mut(object).remove("finalizers");
@@ -244,7 +244,7 @@ pub fn set_finalizers(object: &mut Value, finalizers: &[String]) {
     }
 }
 
-/// An empty list removes the field.
+/// Sets the owner references. An empty list removes the field.
 pub fn set_owner_references(object: &mut Value, owners: Vec<Value>) {
     if owners.is_empty() {
         metadata_mut(object).remove("ownerReferences");
@@ -261,12 +261,12 @@ pub fn set_managed_fields(object: &mut Value, entries: Vec<Value>) {
     }
 }
 
-/// Time as Kubernetes' `metav1.Time` writes it: RFC 3339 in UTC, whole seconds.
+/// Formats a time as `metav1.Time`: RFC 3339 in UTC, with whole seconds.
 pub fn timestamp(at: jiff::Timestamp) -> String {
     at.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
 }
 
-/// Time as Kubernetes' `metav1.MicroTime` writes it: always six digits of a second.
+/// Formats a time as `metav1.MicroTime`, always with six fractional digits.
 pub fn micro_timestamp(at: jiff::Timestamp) -> String {
     at.strftime("%Y-%m-%dT%H:%M:%S.%6fZ").to_string()
 }

@@ -1,5 +1,5 @@
-//! Pools of addresses for Services of type LoadBalancer, and who announces them, in the words of MetalLB's API: what is
-//! written for it is applied as it is.
+//! MetalLB's `IPAddressPool` and `L2Advertisement` APIs for Services of type LoadBalancer. Manifests written for
+//! MetalLB apply unchanged.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -17,11 +17,11 @@ use crate::{cidr, meta};
 /// API group of these kinds.
 pub const GROUP: &str = "metallb.io";
 
-/// A Service's condition: whether it has an address of a pool. It is true exactly as long as the addresses in the status
-/// are the Service's alone.
+/// Service condition that reports whether it has an address from a pool. It is true exactly as long as the addresses in
+/// the status are reserved for that Service.
 pub const ADDRESS_FROM_POOL: &str = "AddressFromPool";
 
-/// A Service's annotations, by their names of today and of old.
+/// Service annotations, each with its current and its legacy name.
 const ADDRESSES: [&str; 2] = [
     "metallb.io/loadBalancerIPs",
     "metallb.universe.tf/loadBalancerIPs",
@@ -35,7 +35,7 @@ const SHARED: [&str; 2] = [
     "metallb.universe.tf/allow-shared-ip",
 ];
 
-/// Addresses that Services may get.
+/// A pool of addresses that can be assigned to Services.
 #[derive(Debug, Clone, PartialEq, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct IpAddressPool {
@@ -46,28 +46,28 @@ pub struct IpAddressPool {
 #[derive(Debug, Clone, PartialEq, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct IpAddressPoolSpec {
-    /// Each a [`Range`].
+    /// Address ranges, each in the syntax of [`AddressRange`].
     pub addresses: Vec<String>,
-    /// Unless false, Services get addresses without asking for the pool.
+    /// Unless false, addresses are also assigned to Services that do not request this pool.
     pub auto_assign: Option<bool>,
-    /// Leaves out addresses that end in 0 or 255, which some old routers take for broadcasts.
+    /// Skips addresses that end in 0 or 255, which some old routers treat as broadcast addresses.
     #[serde(rename = "avoidBuggyIPs")]
     pub avoid_buggy_ips: bool,
     pub service_allocation: Option<ServiceAllocation>,
 }
 
-/// For whom a pool is.
+/// Restricts a pool to certain namespaces and Services.
 #[derive(Debug, Clone, PartialEq, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct ServiceAllocation {
-    /// The lowest comes first, and 0 last.
+    /// Pools with a lower value are tried first, except that 0 is tried last.
     pub priority: i64,
     pub namespaces: Vec<String>,
     pub namespace_selectors: Vec<Value>,
     pub service_selectors: Vec<Value>,
 }
 
-/// Which nodes announce the addresses of which pools, and where.
+/// Selects the nodes and interfaces that announce the addresses of certain pools.
 #[derive(Debug, Clone, PartialEq, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct L2Advertisement {
@@ -83,14 +83,14 @@ pub struct L2AdvertisementSpec {
     #[serde(rename = "ipAddressPoolSelectors")]
     pub pool_selectors: Vec<Value>,
     pub node_selectors: Vec<Value>,
-    /// Empty: where the address' network is.
+    /// Interfaces to announce on. If empty, the interface on the address's subnet is used.
     pub interfaces: Vec<String>,
 }
 
-/// Labels of an object that has none.
+/// Empty label set, for objects without labels.
 static NO_LABELS: BTreeMap<String, String> = BTreeMap::new();
 
-/// Whether one of these selectors picks the labels; a selector that cannot be read picks nothing.
+/// Returns true if any selector matches the labels. An invalid selector matches nothing.
 fn any_selector_matches(selectors: &[Value], labels: Option<&BTreeMap<String, String>>) -> bool {
     let labels = labels.unwrap_or(&NO_LABELS);
     let matches = |selector| LabelSelector::from_json(selector).is_ok_and(|it| it.matches(labels));
@@ -107,7 +107,7 @@ impl IpAddressPool {
         ranges.filter_map(|range| range.parse::<AddressRange>().ok())
     }
 
-    /// Whether the pool may give this address.
+    /// Returns true if the pool can assign this address.
     pub fn contains(&self, address: IpAddr) -> bool {
         self.is_usable(address) && self.ranges().any(|range| range.contains(address))
     }
@@ -119,26 +119,26 @@ impl IpAddressPool {
         !(self.spec.avoid_buggy_ips && matches!(address.octets()[3], 0 | 255))
     }
 
-    /// Its IPv4 addresses in their order.
+    /// Returns the pool's usable IPv4 addresses, in order.
     pub fn addresses(&self) -> impl Iterator<Item = Ipv4Addr> + '_ {
         let all = self.ranges().filter_map(|range| range.numbers()).flatten();
         all.map(Ipv4Addr::from)
             .filter(move |address| self.is_usable(IpAddr::V4(*address)))
     }
 
-    /// Whether Services get its addresses without asking for it.
+    /// Returns true if addresses are assigned to Services that do not request this pool.
     pub fn auto_assigns(&self) -> bool {
         self.spec.auto_assign != Some(false)
     }
 
-    /// The order in which pools are looked into: those first that are for some Services only, then by priority.
+    /// Returns the sort key for allocation: pools with a `serviceAllocation` come first, ordered by priority.
     pub fn rank(&self) -> (bool, bool, i64) {
         let pinned = self.spec.service_allocation.as_ref();
         let priority = pinned.map_or(0, |it| it.priority);
         (pinned.is_none(), priority <= 0, priority)
     }
 
-    /// Whether a Service of this namespace and with these labels may have one of its addresses.
+    /// Returns true if a Service with this namespace and these labels may use the pool.
     pub fn serves(
         &self,
         namespace: &str,
@@ -158,7 +158,7 @@ impl IpAddressPool {
 }
 
 impl L2Advertisement {
-    /// Whether it is about a pool; one that names none is about all.
+    /// Returns true if the advertisement applies to the pool. With no pool names or selectors, it applies to all pools.
     pub fn covers(&self, pool: &IpAddressPool) -> bool {
         let L2AdvertisementSpec {
             pools,
@@ -170,14 +170,14 @@ impl L2Advertisement {
             || any_selector_matches(pool_selectors, pool.metadata.labels.as_ref())
     }
 
-    /// Whether a node with these labels may announce; without selectors every node may.
+    /// Returns true if a node with these labels may announce. Without node selectors, every node may.
     pub fn allows(&self, node: &BTreeMap<String, String>) -> bool {
         let selectors = &self.spec.node_selectors;
         selectors.is_empty() || any_selector_matches(selectors, Some(node))
     }
 }
 
-/// Addresses from the first to the last: `192.0.2.0/28`, or `192.0.2.10-192.0.2.20`.
+/// An inclusive range of IP addresses: `192.0.2.0/28` or `192.0.2.10-192.0.2.20`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AddressRange {
     first: IpAddr,
@@ -186,7 +186,7 @@ pub struct AddressRange {
 
 impl AddressRange {
     pub fn contains(&self, address: IpAddr) -> bool {
-        // Of two families the older one is less, whatever the address.
+        // Every IPv4 address sorts before every IPv6 address, so the other IP family never matches.
         self.first <= address && address <= self.last
     }
 
@@ -227,14 +227,14 @@ impl FromStr for AddressRange {
     }
 }
 
-/// An annotation by either of its names.
+/// Returns the value of an annotation under its current or legacy name.
 fn annotation<'a>(service: &'a Service, names: &[&str]) -> Option<&'a str> {
     let annotations = service.metadata.annotations.as_ref()?;
     let value = names.iter().find_map(|name| annotations.get(*name))?;
     Some(value.trim()).filter(|value| !value.is_empty())
 }
 
-/// The pool that a Service asks for.
+/// Returns the name of the pool that a Service requests.
 pub fn requested_pool(service: &Service) -> Option<&str> {
     annotation(service, &POOL)
 }
@@ -251,7 +251,7 @@ pub enum AddressRequestError {
     },
 }
 
-/// The addresses that a Service asks for by name; the error says what is wrong with them.
+/// Returns the specific addresses that a Service requests.
 pub fn requested_addresses(service: &Service) -> Result<Vec<IpAddr>, AddressRequestError> {
     let spec = service.spec.as_ref();
     let field = spec.and_then(|spec| spec.load_balancer_ip.as_deref());
@@ -275,7 +275,7 @@ pub fn requested_addresses(service: &Service) -> Result<Vec<IpAddr>, AddressRequ
     addresses.collect()
 }
 
-/// What a Service's annotations ask for in vain.
+/// Returns warnings for MetalLB annotations on a Service that are ignored.
 pub fn warnings(service: &Value) -> Vec<String> {
     let requested = SHARED.iter();
     let requested = requested.filter(|name| meta::annotation(service, name).is_some());
@@ -288,7 +288,7 @@ pub fn warnings(service: &Value) -> Vec<String> {
         .collect()
 }
 
-/// The addresses out of pools that a stored Service has: nobody else may have them.
+/// Returns the pool addresses allocated to a stored Service. No other Service may use them.
 pub fn allocated_ips(service: &Value) -> Vec<&str> {
     let status = &service["status"];
     let conditions = status["conditions"].as_array();
@@ -304,7 +304,7 @@ fn is_allocated(condition: &Value) -> bool {
     condition["type"] == ADDRESS_FROM_POOL && condition["status"] == "True"
 }
 
-/// The same of a Service as its type.
+/// Returns the pool addresses allocated to a typed Service.
 pub fn allocated_ips_typed(service: &Service) -> Vec<IpAddr> {
     let Some(status) = &service.status else {
         return Vec::new();

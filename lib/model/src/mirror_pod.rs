@@ -1,4 +1,5 @@
-//! Static pods: a node runs them from files of its own, and shows each in the API as a mirror, whose changes change nothing.
+//! Static pods and mirror pods. A node runs static pods from local manifests and publishes a mirror pod for each in the
+//! API. Changing the mirror pod does not affect the static pod.
 
 use serde_json::Value;
 
@@ -6,21 +7,21 @@ use crate::meta;
 use crate::status::FieldError;
 use crate::validate::items;
 
-/// Where a pod comes from: `file`, or `api` where nothing is said.
+/// Annotation with the pod's source: `file`, or `api` if absent.
 pub const SOURCE: &str = "kubernetes.io/config.source";
-/// Changes with the file's content.
+/// Annotation with a hash of the manifest's content.
 pub const HASH: &str = "kubernetes.io/config.hash";
-/// When the node first read the file.
+/// Annotation with the time at which the node first read the manifest.
 pub const SEEN: &str = "kubernetes.io/config.seen";
-/// Of the mirror alone: the static pod's hash.
+/// Annotation that marks a mirror pod. Its value is the static pod's hash.
 pub const MIRROR: &str = "kubernetes.io/config.mirror";
 
 pub fn is_mirror(pod: &Value) -> bool {
     meta::annotation(pod, MIRROR).is_some()
 }
 
-/// What a static pod may not refer to, as its node may run it before there is an API: the first sort of objects that is
-/// found, by the resource's name.
+/// Returns the resource name of the first type of API object that the pod references. Static pods must not reference
+/// API objects, because a node may run them before the API server is available.
 pub fn referenced_resource(pod: &Value) -> Option<&'static str> {
     let spec = &pod["spec"];
     let named = |value: &Value| value.as_str().is_some_and(|name| !name.is_empty());
@@ -74,7 +75,7 @@ pub fn referenced_resource(pod: &Value) -> Option<&'static str> {
     found.map(|(resource, _)| resource)
 }
 
-/// What is wrong with a new mirror.
+/// Validates a mirror pod on creation.
 pub(crate) fn check_new(pod: &Value, errors: &mut Vec<FieldError>) {
     if is_mirror(pod) && pod["spec"]["nodeName"].as_str().is_none_or(str::is_empty) {
         let detail = "must set spec.nodeName if mirror pod annotation is set";
@@ -82,7 +83,7 @@ pub(crate) fn check_new(pod: &Value, errors: &mut Vec<FieldError>) {
     }
 }
 
-/// A pod is a mirror from its beginning to its end, or never.
+/// Rejects updates that add, change or remove the mirror pod annotation.
 pub(crate) fn check_update(new: &Value, old: &Value, errors: &mut Vec<FieldError>) {
     let (before, after) = (meta::annotation(old, MIRROR), meta::annotation(new, MIRROR));
     if before == after {

@@ -1,7 +1,7 @@
-//! The API described for clients: OpenAPI v3 by group, and v2 as one document in JSON and in protobuf.
+//! OpenAPI documents: v3 per group version, and v2 as a single document in JSON and protobuf.
 //!
-//! kubectl validates, explains and computes patches from these. Documents belong to a table of kinds, are built when first asked
-//! for and kept as bytes; a server that no kubectl has met keeps none.
+//! kubectl uses them for validation, `explain` and patch computation. They are built on first request and cached as
+//! bytes per kind registry, so a server that is never queried for them spends no memory on them.
 
 mod custom;
 mod definitions;
@@ -19,18 +19,18 @@ use definitions::META;
 pub use merge::{v2_protobuf_with, v2_with};
 use operations::SpecVersion;
 
-/// The level of Kubernetes that the types are of.
+/// The Kubernetes version of the API types.
 pub const VERSION: &str = "v1.36.0";
 
-/// Bytes that name themselves by their content.
+/// An encoded document with its content hash.
 #[derive(Clone)]
 pub struct Document {
     pub bytes: Arc<[u8]>,
-    /// Its ETag.
+    /// The content hash, used as the ETag.
     pub hash: String,
 }
 
-/// What is kept of the documents of one table of kinds.
+/// Cached documents of one kind registry.
 #[derive(Default)]
 pub(crate) struct Documents {
     /// The hash of each group's v3 document, by path under `/openapi/v3/`, such as `apis/apps/v1`.
@@ -58,7 +58,7 @@ fn path_of(group: &str, version: &str) -> String {
     }
 }
 
-/// The v3 documents of the groups that the program itself serves, by path. They are the same in each table.
+/// Returns the v3 documents of the built-in groups, by path. They are the same for every registry.
 fn built_in() -> &'static [(String, Document)] {
     static DOCUMENTS: OnceLock<Vec<(String, Document)>> = OnceLock::new();
     DOCUMENTS.get_or_init(|| {
@@ -76,7 +76,7 @@ fn built_in() -> &'static [(String, Document)] {
     })
 }
 
-/// The types that every defined kind needs, with those that these name.
+/// Returns the definitions that every custom resource needs, including those that they reference.
 fn common() -> &'static Map<String, Value> {
     static COMMON: OnceLock<Map<String, Value>> = OnceLock::new();
     COMMON.get_or_init(|| {
@@ -87,7 +87,7 @@ fn common() -> &'static Map<String, Value> {
         let mut kept = Map::new();
         while let Some(name) = pending.pop() {
             if let Some(definition) = all.get(&name).filter(|_| !kept.contains_key(&name)) {
-                // Only for the names that it refers to.
+                // Called only to collect the referenced names.
                 definitions::to_v3(&name, definition, &mut pending);
                 kept.insert(name, definition.clone());
             }
@@ -96,7 +96,7 @@ fn common() -> &'static Map<String, Value> {
     })
 }
 
-/// FNV-1a twice over, with different starts: names a document's content, no more.
+/// Computes FNV-1a twice with different seeds. Identifies content; not a cryptographic hash.
 fn hash(parts: &[&[u8]]) -> String {
     let one = |start: u64| {
         parts.iter().copied().flatten().fold(start, |hash, byte| {
@@ -110,7 +110,8 @@ fn hash(parts: &[&[u8]]) -> String {
     )
 }
 
-/// Names the document of a group with defined kinds by all that it is made of, without making it.
+/// Returns the hash for the document of a group with custom resources. It hashes the document's inputs, to avoid
+/// building it.
 fn digest(kinds: &Kinds, group: &str, version: &str) -> String {
     let mut text = String::from(env!("CARGO_PKG_VERSION"));
     for kind in kinds.of_group(group, version) {
@@ -125,7 +126,7 @@ fn digest(kinds: &Kinds, group: &str, version: &str) -> String {
     hash(&[text.as_bytes()])
 }
 
-/// The hash of each document.
+/// Returns the path and hash of each v3 document.
 fn hashes(kinds: &Kinds) -> &[(String, String)] {
     kinds.documents.v3.get_or_init(|| {
         let make = |(group, version): (&str, &str)| {
@@ -144,7 +145,7 @@ fn hashes(kinds: &Kinds) -> &[(String, String)] {
     })
 }
 
-/// What `/openapi/v3` answers with: where each group's document is, named by its content.
+/// Returns the `/openapi/v3` index: the URL of each group's document, including its content hash.
 pub fn v3_index(kinds: &Kinds) -> Value {
     let mut paths = Map::new();
     for (path, hash) in hashes(kinds) {
@@ -154,8 +155,8 @@ pub fn v3_index(kinds: &Kinds) -> Value {
     json!({"paths": paths})
 }
 
-/// One group's document in JSON; `path` is as in the index (`apis/apps/v1`). That of a group with defined kinds is made
-/// each time: clients keep it, and there may be a thousand.
+/// Returns the JSON document of one group. `path` is an index key such as `apis/apps/v1`. Documents of groups with
+/// custom resources are rebuilt on every request, because clients cache them and there may be a thousand.
 pub fn v3(kinds: &Kinds, path: &str) -> Option<Document> {
     let groups = kinds.groups();
     let (group, version) = groups
@@ -179,7 +180,7 @@ pub fn v3(kinds: &Kinds, path: &str) -> Option<Document> {
     })
 }
 
-/// What `/openapi/v2` answers with in JSON. Its hash is the ETag, whatever the form.
+/// Returns the `/openapi/v2` document in JSON. Its hash is the ETag for both encodings.
 pub fn v2(kinds: &Kinds) -> Document {
     let make = || {
         let (mut paths, mut definitions) = (Vec::new(), Vec::new());
@@ -203,7 +204,7 @@ pub fn v2(kinds: &Kinds) -> Document {
     kinds.documents.v2.get_or_init(make).clone()
 }
 
-/// Appends the entries of a map in JSON, with commas between them.
+/// Appends the entries of a map as comma-separated JSON.
 fn add_entries(out: &mut Vec<u8>, map: &Value) {
     for (name, value) in map.as_object().into_iter().flatten() {
         if !matches!(out.last(), None | Some(b'{')) {
@@ -224,8 +225,8 @@ fn info() -> Value {
     json!({"title": "Kubernetes", "version": VERSION})
 }
 
-/// Paths and definitions of the v2 document: those that the program itself serves, and those of each defined kind. One piece
-/// at a time is there as a value, which takes several times the room of its text.
+/// Yields the paths and definitions of the v2 document in chunks: one for the built-in kinds, then one per custom
+/// resource. Only one chunk is in memory at a time, because a `Value` is several times larger than its JSON.
 fn v2_chunks(kinds: &Kinds) -> impl Iterator<Item = Value> {
     let own = std::iter::once_with(|| {
         let mut definitions = definitions::definitions();
@@ -244,7 +245,7 @@ fn v2_chunks(kinds: &Kinds) -> impl Iterator<Item = Value> {
     }))
 }
 
-/// The v3 document of a group in JSON, made of one kind at a time as `pieces` are.
+/// Builds the v3 JSON document of a group, one kind at a time to limit memory use.
 fn build_v3(
     kinds: &Kinds,
     definitions: &Map<String, Value>,
@@ -299,7 +300,7 @@ mod tests {
         super::v3(&Kinds::built_in(), path).map(|document| parsed(&document))
     }
 
-    /// Every reference in the value, without its prefix.
+    /// Collects every `$ref` target in the value, without the prefix.
     fn references(value: &Value, prefix: &str, found: &mut Vec<String>) {
         match value {
             Value::Object(map) => {
@@ -387,7 +388,7 @@ mod tests {
         assert!(with.len() > without.len());
     }
 
-    /// `kubectl explain` shows a description for each.
+    /// `kubectl explain` must have a description for every field.
     #[test]
     fn every_field_of_every_kind_is_described() {
         let document = v2();
@@ -401,7 +402,7 @@ mod tests {
             if !seen.insert(name.clone()) {
                 continue;
             }
-            // Kubernetes says nothing of their fields, which are those of JSON Schema.
+            // Kubernetes does not describe the fields of these types, which come from JSON Schema.
             if name.ends_with(".JSONSchemaProps") || name.ends_with(".ExternalDocumentation") {
                 continue;
             }

@@ -1,9 +1,7 @@
-//! The three classic patches: JSON patch (RFC 6902), merge patch (RFC 7396) and Kubernetes'
-//! strategic merge patch.
+//! JSON patch (RFC 6902), JSON merge patch (RFC 7396) and Kubernetes strategic merge patch.
 //!
-//! Each takes the object as it is and the patch, and returns the object as it would be, or the
-//! status that Kubernetes answers with. What the result may contain is the schema check's and
-//! validation's question.
+//! Each function takes the current object and a patch, and returns the patched object or the same error status as
+//! Kubernetes. The caller must still run the schema check and validation on the result.
 
 pub(crate) mod shape;
 mod strategic;
@@ -16,15 +14,15 @@ use crate::complexity::{self, MAX_DEPTH};
 use crate::kinds::Kind;
 use crate::status::Status;
 
-/// Operations one JSON patch may hold, as in Kubernetes: each may copy the whole document.
+/// Maximum number of operations in a JSON patch, as in Kubernetes. Each operation can copy the whole document.
 pub const JSON_PATCH_MAX_OPERATIONS: usize = 10_000;
 
-/// Most bytes that the operations of a JSON patch may copy, or move to a deeper level, in total. Each `copy` can double
-/// the document. Kubernetes has the same limit on copies.
+/// Maximum total bytes that a JSON patch may copy or move to a deeper level. Each `copy` can double the document.
+/// Kubernetes has the same limit on copies.
 pub const JSON_PATCH_MAX_BYTES: usize = 3 * 1024 * 1024;
 
-/// Most list items that the operations of a JSON patch may shift in total by inserting and removing before them: every
-/// operation may be at the head of a list of 5,000.
+/// Maximum total number of list items that a JSON patch may shift by inserting or removing before them. This allows
+/// every operation to target the head of a 5,000-item list.
 pub const JSON_PATCH_MAX_SHIFTS: usize = 50_000_000;
 
 /// Applies a JSON patch.
@@ -40,7 +38,8 @@ pub fn json(object: &Value, patch: &Value) -> Result<Value, Status> {
     let mut usage = Usage::default();
     let mut patched = object.clone();
     for operation in &operations {
-        // In Kubernetes what is missing is null: programs test so that there are no finalizers yet.
+        // Kubernetes treats a missing member as null in `test`. Clients use this to check that an object has no
+        // finalizers yet.
         if let json_patch::PatchOperation::Test(test) = operation
             && test.value.is_null()
             && is_missing_member(test.path.as_str(), &patched)
@@ -60,7 +59,7 @@ pub fn json(object: &Value, patch: &Value) -> Result<Value, Status> {
     Ok(patched)
 }
 
-/// What the operations of a JSON patch have used of its limits.
+/// Tracks a JSON patch's consumption of the copy and shift limits.
 #[derive(Default)]
 struct Usage {
     copied_bytes: usize,
@@ -129,8 +128,8 @@ impl Usage {
     }
 }
 
-/// Kubernetes adds a member of a map where there is none to replace, against the standard, and programs rely on it: an object
-/// without annotations has no map of them.
+/// Converts `replace` of a missing map member into `add`. Kubernetes does this in violation of RFC 6902, and clients
+/// rely on it, for example to set annotations on an object that has none.
 fn replace_as_add(
     operation: &json_patch::PatchOperation,
     document: &Value,
@@ -146,7 +145,7 @@ fn replace_as_add(
     })
 }
 
-/// Whether a path leads into a map that has no such member.
+/// Returns true if the path's parent is a map that lacks the final member.
 fn is_missing_member(path: &str, document: &Value) -> bool {
     let parent = path
         .rsplit_once('/')
@@ -182,7 +181,7 @@ pub fn strategic(kind: &Kind, object: &Value, patch: &Value) -> Result<Value, St
     .map(Value::Object)
 }
 
-/// The patch is well formed and does not fit the object.
+/// Returns the error for a well-formed patch that cannot be applied to the object.
 fn rejected(cause: &str) -> Status {
     Status::new(
         422,

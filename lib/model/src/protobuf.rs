@@ -1,7 +1,7 @@
-//! Kubernetes' protobuf form of objects, which typed Go clients and parts of kubectl send.
+//! The Kubernetes protobuf encoding, which typed Go clients and parts of kubectl use.
 //!
-//! A body is the four bytes `k8s\0` and a `runtime.Unknown` message holding apiVersion, kind and the object's own
-//! message. Both directions are driven by the table of types in [`crate::schema::tree`].
+//! A body is the four bytes `k8s\0` followed by a `runtime.Unknown` message that holds the apiVersion, the kind and the
+//! encoded object. Encoding and decoding are driven by the type table in [`crate::schema::tree`].
 
 mod decode;
 mod encode;
@@ -12,13 +12,12 @@ use serde_json::{Map, Value};
 use crate::kinds::Kinds;
 use crate::schema::tree::tree;
 
-/// Media type of this form.
+/// Media type of the Kubernetes protobuf encoding.
 pub const MEDIA_TYPE: &str = "application/vnd.kubernetes.protobuf";
 
 const MAGIC: &[u8; 4] = b"k8s\0";
 
-/// Messages nested deeper than any type of the table nests, but for schemas of definitions, which may be nested as deep as
-/// JSON is read.
+/// Maximum message nesting depth. Only CRD schemas can get this deep; they may nest as far as the JSON parser allows.
 const MAX_DEPTH: usize = 128;
 
 /// The reason that an object cannot be decoded from or encoded as protobuf.
@@ -32,7 +31,7 @@ pub enum Error {
     Malformed(String),
 }
 
-/// Whether the bytes start as an envelope does.
+/// Returns true if the bytes start with the protobuf envelope's magic number.
 pub fn is_envelope(bytes: &[u8]) -> bool {
     bytes.starts_with(MAGIC)
 }
@@ -88,7 +87,7 @@ pub fn encode(object: &Value) -> Result<Vec<u8>, Error> {
     Ok(bytes)
 }
 
-/// Encodes an event of a watch, behind the four bytes of its length.
+/// Encodes a watch event, prefixed with its four-byte length.
 pub fn encode_event(event: &Value) -> Result<Vec<u8>, Error> {
     let (mut object, mut message) = (Vec::new(), Vec::new());
     wire::put_bytes(&mut object, 1, &encode(&event["object"])?);
@@ -109,9 +108,9 @@ enum MessageType {
     List(usize),
 }
 
-/// The type that apiVersion and kind name.
+/// Looks up the message type for an apiVersion and kind.
 fn find(api_version: &str, kind: &str) -> Option<MessageType> {
-    // Only built-in kinds have this form.
+    // Only built-in kinds support protobuf.
     let kinds = Kinds::built_in();
     let find_kind = |kind: &str| {
         kinds
@@ -144,7 +143,7 @@ fn find(api_version: &str, kind: &str) -> Option<MessageType> {
     tree().index(&definition).map(MessageType::Object)
 }
 
-/// `runtime.Unknown`.
+/// The `runtime.Unknown` envelope around an encoded object.
 struct Envelope<'a> {
     api_version: String,
     kind: String,

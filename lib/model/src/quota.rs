@@ -1,4 +1,4 @@
-//! What objects use of their namespace's quotas: the same count for whoever admits a write and for whoever looks later.
+//! ResourceQuota usage calculation, shared by quota admission and the quota controller so that both count the same way.
 
 mod scope;
 
@@ -22,12 +22,13 @@ use crate::quantity::{Format, Quantity};
 use crate::resize;
 use crate::typed::Typed;
 
-/// Amounts by the names that quotas give them.
+/// Quantities by quota resource name.
 pub type Amounts = BTreeMap<String, Quantity>;
 
-/// What containers ask for under a plain name; each container has to, where a quota limits cpu or memory.
+/// Compute resources, which quotas also accept without a `requests.` prefix. If a quota limits CPU or memory, every
+/// container must specify it.
 const COMPUTE: [&str; 3] = ["cpu", "memory", "ephemeral-storage"];
-/// Kinds that are counted by their resource alone, from before there was `count/`.
+/// Resources with legacy object count quotas, named without the `count/` prefix.
 const LEGACY_COUNTED: [&str; 4] = [
     "configmaps",
     "replicationcontrollers",
@@ -37,19 +38,19 @@ const LEGACY_COUNTED: [&str; 4] = [
 const STORAGE_CLASS_INFIX: &str = ".storageclass.storage.k8s.io/";
 const DEVICE_CLASS_SUFFIX: &str = ".deviceclass.resource.k8s.io/devices";
 
-/// An object as quotas see it.
+/// An object whose quota usage is calculated.
 #[derive(Clone, Copy)]
 pub enum Subject<'a> {
     Pod(&'a Pod),
     Service(&'a Service),
     Claim(&'a PersistentVolumeClaim),
     Devices(&'a ResourceClaim),
-    /// One that is only counted.
+    /// An object that only contributes to object counts.
     Other,
 }
 
 impl Subject<'_> {
-    /// Reads an object and hands it on.
+    /// Decodes an object and passes it to `then`.
     pub fn read<T>(
         kind: &Kind,
         object: &Value,
@@ -69,7 +70,7 @@ impl Subject<'_> {
     }
 }
 
-/// The use of one quota, added up object by object.
+/// Accumulates the usage of one quota, object by object.
 pub struct Tally<'a> {
     spec: &'a ResourceQuotaSpec,
     names: BTreeSet<&'a str>,
@@ -77,7 +78,7 @@ pub struct Tally<'a> {
 }
 
 impl<'a> Tally<'a> {
-    /// Of what is limited by these names.
+    /// Creates a tally for the given quota resource names.
     pub fn new(spec: &'a ResourceQuotaSpec, names: impl Iterator<Item = &'a str>) -> Tally<'a> {
         Tally {
             spec,
@@ -86,7 +87,7 @@ impl<'a> Tally<'a> {
         }
     }
 
-    /// Whether objects of this kind count. What they use of is known from now on, if only to be nothing.
+    /// Starts tracking the resources that this kind consumes, at zero usage. Returns true if that added any.
     pub fn track(&mut self, kind: &Kind) -> bool {
         let charged = self.names.iter().filter(|name| charges(kind, name));
         let before = self.used.len();
@@ -111,7 +112,7 @@ impl<'a> Tally<'a> {
     }
 }
 
-/// Whether a quota is meant for such an object: those with scopes are for certain pods alone.
+/// Returns true if the quota's scopes match the object. Scoped quotas match only pods.
 pub fn selects(spec: &ResourceQuotaSpec, subject: Subject<'_>) -> bool {
     match subject {
         Subject::Pod(pod) => scope::matches_pod(spec, pod),
@@ -119,7 +120,7 @@ pub fn selects(spec: &ResourceQuotaSpec, subject: Subject<'_>) -> bool {
     }
 }
 
-/// Whether objects of a kind use of what a quota limits by this name.
+/// Returns true if objects of this kind consume the named quota resource.
 pub fn charges(kind: &Kind, name: &str) -> bool {
     if let Some(counted) = name.strip_prefix("count/") {
         return counted == kind.group_resource();
@@ -150,7 +151,7 @@ fn count_quantity(count: usize) -> Quantity {
     Quantity::from_value(i64::try_from(count).unwrap_or(i64::MAX), Format::DecimalSi)
 }
 
-/// What one object uses.
+/// Returns the quota usage of one object.
 pub fn usage(kind: &Kind, subject: Subject<'_>, now: Timestamp) -> Amounts {
     let mut used = Amounts::from([(
         format!("count/{}", kind.group_resource()),
@@ -172,8 +173,8 @@ pub fn usage(kind: &Kind, subject: Subject<'_>, now: Timestamp) -> Amounts {
     used
 }
 
-/// Since when, or from when on, a pod needs nothing any more: one that should have been gone by then hangs on a node
-/// that is lost, which is not its owner's fault.
+/// Returns the time from which a pod stops consuming quota. A pod that outlives its deletion grace period is stuck on a
+/// lost node, and its owner is not charged for that.
 pub fn usage_ends_at(pod: &Pod) -> Option<Timestamp> {
     let phase = pod
         .status
@@ -238,10 +239,10 @@ fn add_claim_usage(claim: &PersistentVolumeClaim, used: &mut Amounts) {
     }
 }
 
-/// The most devices of each class that a claim can come to have.
+/// Adds the maximum number of devices per class that a ResourceClaim can be allocated.
 fn add_device_usage(claim: &ResourceClaim, used: &mut Amounts) {
     let of = |class: &str, count: Option<i64>| {
-        // Who asks for all says no number.
+        // A request for all devices has no count, so it is charged the maximum.
         let count = count
             .and_then(|it| usize::try_from(it).ok())
             .filter(|it| *it > 0);
@@ -268,7 +269,7 @@ fn add_device_usage(claim: &ResourceClaim, used: &mut Amounts) {
     }
 }
 
-/// A list of amounts; what is none is left out, since the API lets none in.
+/// Parses a resource list. Invalid quantities are skipped; API validation rejects them anyway.
 pub fn read(list: Option<&BTreeMap<String, Raw>>) -> Amounts {
     let amount = |raw: &Raw| Quantity::parse(&raw.0).ok();
     list.into_iter()
@@ -277,7 +278,7 @@ pub fn read(list: Option<&BTreeMap<String, Raw>>) -> Amounts {
         .collect()
 }
 
-/// Amounts as objects hold them.
+/// Converts quantities to an API resource list.
 pub fn write(amounts: &Amounts) -> BTreeMap<String, Raw> {
     let raw = |amount: &Quantity| Raw(amount.to_string());
     amounts
@@ -296,7 +297,7 @@ fn limits_of(resources: &ResourceRequirements) -> Option<&BTreeMap<String, Raw>>
     resources.limits.as_ref()
 }
 
-/// What a pod's containers hold together, at the moment when they ask for most.
+/// Returns a pod's effective requests: the peak total of its containers, plus overhead.
 pub fn requests(pod: &Pod) -> Amounts {
     let Some(spec) = &pod.spec else {
         return Amounts::new();
@@ -306,14 +307,14 @@ pub fn requests(pod: &Pod) -> Amounts {
     total
 }
 
-/// The limits of a pod's containers together, as [`requests`].
+/// Returns a pod's effective limits, calculated like [`requests`].
 pub fn limits(pod: &Pod) -> Amounts {
     let Some(spec) = &pod.spec else {
         return Amounts::new();
     };
     let mut total = pod_total(pod, spec, resize::Side::Limits);
     let mut overhead = read(spec.overhead.as_ref());
-    // Without a limit there is nothing to add to.
+    // Overhead is added only to resources that have a limit.
     overhead.retain(|name, _| total.contains_key(name));
     add(&mut total, &overhead);
     total
@@ -339,7 +340,7 @@ fn pod_total(pod: &Pod, spec: &PodSpec, side: resize::Side) -> Amounts {
         }
     }
     max_assign(&mut running, &starting);
-    // What is said for the pod as a whole stands in the place of its containers'.
+    // Pod-level resources override the container totals.
     running.extend(read(Some(&*resize::effective_pod_resources(pod, side))));
     running
 }
@@ -358,7 +359,8 @@ fn max_assign(total: &mut Amounts, other: &Amounts) {
     }
 }
 
-/// What containers do not say and a quota with these names has to know, in Kubernetes' words.
+/// Returns the Kubernetes error message if any container omits a request or limit that a quota with these resource
+/// names requires.
 pub fn missing_requirements<'a>(pod: &Pod, names: impl Iterator<Item = &'a str>) -> Option<String> {
     let spec = pod.spec.as_ref()?;
     if spec.resources.is_some() {

@@ -1,4 +1,5 @@
-//! `pods/resize`: what of a pod that runs may change through it, and what the pod holds of its node meanwhile.
+//! In-place pod resize (`pods/resize`): which fields the subresource may change, and the resources that a pod reserves
+//! on its node during a resize.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -14,21 +15,21 @@ use crate::strategy::quality_of_service;
 use crate::validate::{items, metadata, text};
 use crate::{defaults, kinds, mirror_pod};
 
-/// Says why a node has not taken up a resize yet; there only as long.
+/// Pod condition that explains why the node has not accepted a resize. Present only while the resize is pending.
 pub const PENDING: &str = "PodResizePending";
-/// A node has taken it up, and not all of it is in force.
+/// Pod condition: the node has accepted the resize but has not fully applied it.
 pub const IN_PROGRESS: &str = "PodResizeInProgress";
-/// Why it is pending: for good …
+/// Reason for a pending resize that the node can never satisfy.
 pub const INFEASIBLE: &str = "Infeasible";
-/// … or until there is room.
+/// Reason for a pending resize that waits for free capacity.
 pub const DEFERRED: &str = "Deferred";
 
 const LISTS: [&str; 2] = ["containers", "initContainers"];
-/// What can be resized.
+/// The resizable resources.
 const RESOURCES: [&str; 2] = ["cpu", "memory"];
 
-/// Fits an update through the subresource: amounts, and how containers take them, are as wanted, all else stays. Containers
-/// that were added, removed or renamed are left in, to be refused.
+/// Prepares an update through the subresource: takes resources and resize policies from the request and everything else
+/// from the stored pod. Added, removed or renamed containers are kept so that validation rejects them.
 pub fn prepare(new: &mut Value, old: &Value) {
     let desired = std::mem::replace(new, old.clone());
     let fields = desired.pointer("/metadata/managedFields").cloned();
@@ -70,7 +71,7 @@ fn put(map: &mut Map<String, Value>, field: &str, value: Option<&Value>) {
     }
 }
 
-/// Faults of a change made through the subresource, in Kubernetes' words.
+/// Validates an update through the subresource, with the same messages as Kubernetes.
 pub fn validate_resize(new: &Value, old: &Value) -> Vec<FieldError> {
     if mirror_pod::is_mirror(old) {
         return vec![FieldError::forbidden("", "static pods cannot be resized")];
@@ -133,7 +134,8 @@ pub fn validate_resize(new: &Value, old: &Value) -> Vec<FieldError> {
     errors
 }
 
-/// A node of an older release says nothing of what its containers have, and would not listen.
+/// Returns false if the pod runs on a node of an older release, which reports no container resources and would ignore a
+/// resize.
 fn node_supports_resize(pod: &Value) -> bool {
     let running = items(&pod["status"]["containerStatuses"])
         .iter()
@@ -151,7 +153,7 @@ fn forbid_removal(new: &Value, old: &Value, path: &str, errors: &mut Vec<FieldEr
     }
 }
 
-/// What of a container's resources cannot be resized.
+/// Returns the requests and limits that are not resizable.
 fn non_resizable(resources: &Value) -> BTreeMap<(&str, &str), &Value> {
     let sides = resources.as_object().into_iter().flatten();
     let amounts = sides.flat_map(|(side, list)| {
@@ -167,7 +169,7 @@ type Amounts = BTreeMap<String, Raw>;
 
 static EMPTY: Amounts = Amounts::new();
 
-/// What is counted: what pods ask for, or what they may have.
+/// Selects requests or limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Side {
     Requests,
@@ -183,8 +185,8 @@ impl Side {
     }
 }
 
-/// What a container holds: what it is to have, what the node has granted and what it has now, whichever is most. A wish that
-/// the node can never fulfil does not count.
+/// Returns a container's effective resources: the maximum of its desired, allocated and actual values. The desired
+/// values of an infeasible resize are ignored.
 pub fn effective_resources<'a>(
     pod: &'a Pod,
     container: &'a Container,
@@ -201,7 +203,7 @@ pub fn effective_resources<'a>(
     )
 }
 
-/// The same of what is said for the pod as a whole; nothing where nothing is.
+/// Returns the effective pod-level resources, calculated like those of a container. Empty if the pod has none.
 pub fn effective_pod_resources(pod: &Pod, side: Side) -> Cow<'_, Amounts> {
     let pod_level = pod.spec.as_ref().and_then(|it| it.resources.as_ref());
     let Some(desired) = pod_level.and_then(|it| side.of(it)) else {

@@ -1,7 +1,7 @@
-//! How schedulers choose nodes: a KubeSchedulerConfiguration, which has a [`Scheduler`] for each of its profiles.
+//! KubeSchedulerConfiguration: parses the file into one [`Scheduler`] per profile.
 //!
-//! The cluster keeps the file in a ConfigMap, so that the same one holds whichever server leads. The API refuses there what
-//! this program cannot do: nothing is left out in silence.
+//! The file is stored in a ConfigMap, so that it applies whichever server is the leader. The API rejects unsupported
+//! settings when the ConfigMap is written; nothing is silently ignored.
 
 mod arguments;
 mod plugins;
@@ -19,19 +19,19 @@ use crate::status::FieldError;
 use crate::validate::{items, text};
 use plugins::Plugins;
 
-/// The scheduler that pods have which name none.
+/// The scheduler for pods that do not set `schedulerName`.
 pub const DEFAULT: &str = "default-scheduler";
 
-/// The ConfigMap whose only entry is the file, and its namespace.
+/// Name of the ConfigMap whose only entry is the configuration file.
 pub const CONFIG_MAP: &str = "scheduler-config";
 pub const CONFIG_NAMESPACE: &str = "kube-system";
 
 const API_VERSION: &str = "kubescheduler.config.k8s.io/v1";
 const KIND: &str = "KubeSchedulerConfiguration";
-/// Start of the names of its types in the tree.
+/// Prefix of the configuration's type names in the type table.
 const PACKAGE: &str = "io.k8s.kube-scheduler.config.v1.";
 
-/// Settings of a program of its own, which the scheduler here is not.
+/// Settings for a standalone kube-scheduler process, which do not apply to the embedded scheduler.
 const IGNORED: [&str; 9] = [
     "parallelism",
     "leaderElection",
@@ -44,40 +44,42 @@ const IGNORED: [&str; 9] = [
     "delayCacheUntilActive",
 ];
 
-/// What there is to say about a file.
+/// Errors and warnings from parsing a configuration.
 #[derive(Clone, Debug, Default)]
 pub struct Diagnostics {
     pub errors: Errors,
     pub warnings: Vec<String>,
 }
 
-/// How one scheduler chooses.
+/// One scheduling profile.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Scheduler {
-    /// As pods give it in `schedulerName`.
+    /// The name that pods use in `schedulerName`.
     pub name: String,
     plugins: Plugins,
     pub fit: Fit,
-    /// The resources that should be used equally.
+    /// The resources that NodeResourcesBalancedAllocation balances.
     pub balanced: Vec<Resource>,
-    /// Spreading for pods that ask for none, without selectors; `None` for the system's default.
+    /// Default topology spread constraints, without selectors, for pods that define none. `None` selects the system
+    /// defaults.
     pub spread: Option<Vec<TopologySpreadConstraint>>,
-    /// What is asked of nodes beside what a pod asks.
+    /// Node affinity that is added to every pod's own.
     pub added_affinity: Option<NodeAffinity>,
-    /// What a placed pod's required affinity is worth to those it seeks, in points of preference.
+    /// `hardPodAffinityWeight`: the score that an existing pod's required affinity gives to pods that match it.
     pub hard_pod_affinity_weight: i64,
-    /// Whom placed pods like near them counts only for pods that have likes themselves.
+    /// `ignorePreferredTermsOfExistingPods`: if true, existing pods' preferred terms count only for pods with preferred
+    /// terms of their own.
     pub ignore_existing_preferred_terms: bool,
 }
 
-/// Which resources a node must have, and how what it has of them scores.
+/// Arguments of the NodeResourcesFit plugin.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Fit {
-    /// Extended resources that no node needs to have, and domains of such.
+    /// Extended resources that the filter ignores. `ignored_groups` does the same for whole resource groups.
     ignored: Vec<String>,
     ignored_groups: Vec<String>,
     pub strategy: Strategy,
-    /// With their weights.
+    /// The scored resources, with their weights.
     pub resources: Vec<(Resource, i64)>,
 }
 
@@ -85,7 +87,7 @@ pub struct Fit {
 pub enum Strategy {
     LeastAllocated,
     MostAllocated,
-    /// Shares in use, in per cent and rising, with the scores there: between two of them it goes straight.
+    /// Points of (utilization percentage, score) in increasing order of utilization, interpolated linearly.
     RequestedToCapacityRatio(Vec<(i64, i64)>),
 }
 
@@ -109,7 +111,7 @@ impl Resource {
 }
 
 impl Fit {
-    /// Whether a node may lack an extended resource that a pod wants.
+    /// Returns true if the filter ignores this extended resource.
     pub fn ignores(&self, resource: &str) -> bool {
         let group = resource.split_once('/').map_or("", |(group, _)| group);
         self.ignored.iter().any(|it| it == resource)
@@ -118,7 +120,7 @@ impl Fit {
 }
 
 impl Scheduler {
-    /// As a profile that says nothing.
+    /// Returns a profile with default settings.
     fn with_defaults(name: &str) -> Scheduler {
         Scheduler {
             name: name.to_owned(),
@@ -155,23 +157,23 @@ impl Scheduler {
         scheduler
     }
 
-    /// Whether it heeds what a plugin has against a node.
+    /// Returns true if the plugin's filter is enabled.
     pub fn filters_by(&self, plugin: &str) -> bool {
         self.plugins.is_enabled(plugin)
     }
 
-    /// Whether pods may take the place of less important ones.
+    /// Returns true if preemption is enabled.
     pub fn preempts(&self) -> bool {
         self.plugins.is_enabled(plugins::PREEMPTION)
     }
 
-    /// What a plugin's scores count; 0 if they do not.
+    /// Returns a plugin's score weight, or 0 if its scoring is disabled.
     pub fn weight(&self, plugin: &str) -> i64 {
         self.plugins.weight(plugin)
     }
 }
 
-/// All schedulers of a cluster, by name. The one that pods have which name none is always there.
+/// All scheduling profiles of a cluster, by name. The default scheduler is always present.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Schedulers(BTreeMap<String, Arc<Scheduler>>);
 
@@ -187,18 +189,19 @@ impl Schedulers {
         Schedulers(all.map(|it| (it.name.clone(), Arc::new(it))).collect())
     }
 
-    /// Those of a cluster that is told nothing.
+    /// Returns the profiles of a cluster without a scheduler configuration.
     pub fn defaults() -> &'static Schedulers {
         static DEFAULTS: OnceLock<Schedulers> = OnceLock::new();
         DEFAULTS.get_or_init(Schedulers::default)
     }
 
-    /// The one that a pod asks for, if it is there.
+    /// Returns the profile for a pod's `schedulerName`, if it exists.
     pub fn named(&self, name: &str) -> Option<&Arc<Scheduler>> {
         self.0.get(if name.is_empty() { DEFAULT } else { name })
     }
 
-    /// The same, or the default one for a pod that nobody places: it says what would be.
+    /// Returns the named profile, or the default one if it does not exist. This allows explaining pods that no profile
+    /// schedules.
     pub fn or_default(&self, name: &str) -> Arc<Scheduler> {
         let found = self.named(name).or_else(|| self.named(DEFAULT)).cloned();
         found.unwrap_or_else(|| Arc::new(Scheduler::with_defaults(DEFAULT)))
@@ -208,7 +211,7 @@ impl Schedulers {
         self.0.keys().map(String::as_str)
     }
 
-    /// Reads [`CONFIG_MAP`]. Where there are errors, the cluster is as if it were not there.
+    /// Parses [`CONFIG_MAP`]. If there are errors, the default profiles are returned.
     pub fn from_config_map(object: &Value) -> (Schedulers, Diagnostics) {
         let mut diagnostics = Diagnostics::default();
         let entries = |field: &str| object[field].as_object().into_iter().flatten();
@@ -228,7 +231,7 @@ impl Schedulers {
         (found.unwrap_or_default(), diagnostics)
     }
 
-    /// Reads a file that stands at `path`.
+    /// Parses a configuration file. `path` is the field path for errors.
     fn read(file: &str, path: &str, diagnostics: &mut Diagnostics) -> Option<Schedulers> {
         let parsed = schema::parse_yaml(file.as_bytes()).and_then(|(mut value, duplicates)| {
             let definition = format!("{PACKAGE}{KIND}");
@@ -288,7 +291,7 @@ impl Schedulers {
     }
 }
 
-/// Whether a ConfigMap is the one that is read here.
+/// Returns true if the ConfigMap is the scheduler configuration.
 pub fn is_configuration(config_map: &Value) -> bool {
     meta::name(config_map) == CONFIG_MAP && meta::namespace(config_map) == CONFIG_NAMESPACE
 }

@@ -1,7 +1,7 @@
-//! Types and unknown fields of incoming objects.
+//! Schema checks for incoming objects: field types and unknown fields.
 //!
-//! The check also brings values into the one form Kubernetes stores: nulls are dropped, quantities and times are
-//! written canonically, and unknown fields are pruned (or refused, as `fieldValidation` says).
+//! The check also normalizes values to the form that Kubernetes stores: nulls are dropped, quantities and timestamps
+//! are canonicalized, and unknown fields are pruned or rejected, depending on `fieldValidation`.
 
 #[cfg(test)]
 mod arbitrary;
@@ -19,21 +19,21 @@ use serde_json::Value;
 use crate::kinds::Kind;
 use crate::status::{FieldError, Status};
 
-/// Start of the names of Istio's types, whose old spellings are brought to today's before the check.
+/// Prefix of Istio's type names. Legacy syntax in these types is normalized before the check.
 const ISTIO_PACKAGE: &str = "io.istio.";
 
-/// The form of a kind's objects.
+/// The schema of a kind.
 #[derive(Clone, Copy, Debug)]
 pub enum Schema<'a> {
-    /// A type of this program, by its index in the [`tree`].
+    /// A built-in type, by its index in the [`tree`].
     Type(usize),
-    /// What a definition says.
+    /// The structural schema from a CRD.
     Structural(&'a Structural),
-    /// Nothing is known of it.
+    /// No schema is available.
     Unknown,
 }
 
-/// What to do about unknown and repeated fields: the query parameter `fieldValidation`.
+/// The `fieldValidation` query parameter: how to handle unknown and duplicate fields.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FieldValidation {
     Ignore,
@@ -42,7 +42,7 @@ pub enum FieldValidation {
 }
 
 impl FieldValidation {
-    /// Reads the query parameter; the server's default is to warn.
+    /// Parses the query parameter. The default is `Warn`.
     pub fn parse(text: &str) -> Result<FieldValidation, Status> {
         match text {
             "Ignore" => Ok(FieldValidation::Ignore),
@@ -65,7 +65,7 @@ impl FieldValidation {
     }
 }
 
-/// Checks an object of a kind of the table. Returns warnings for the client; the object is normalised in place.
+/// Checks an object against its kind's schema and normalizes it in place. Returns warnings for the client.
 pub fn check(
     kind: &Kind,
     object: &mut Value,
@@ -74,7 +74,7 @@ pub fn check(
     check_parsed(kind, object, Vec::new(), mode)
 }
 
-/// As [`check`], with the duplicates that [`parse_json`] or [`parse_yaml`] found.
+/// Like [`check`], but also reports the duplicate fields that [`parse_json`] or [`parse_yaml`] found.
 pub fn check_parsed(
     kind: &Kind,
     object: &mut Value,
@@ -98,15 +98,15 @@ pub fn check_parsed(
     )
 }
 
-/// Objects of a definition: their metadata is as everywhere, the rest as the schema says. Answers with warnings, or with why
-/// the object is refused.
+/// Checks a custom resource: `metadata` as for any kind, and the rest against the CRD schema. Returns warnings, or the
+/// reason for rejecting the object.
 fn check_custom(
     schema: &Structural,
     object: &mut Value,
     duplicates: Vec<String>,
     mode: FieldValidation,
 ) -> Result<Vec<String>, String> {
-    // A type with nothing but metadata that matters here.
+    // Any built-in type works as a wrapper here, since only its metadata is checked.
     let wrapper = tree::tree().index("io.k8s.api.core.v1.ConfigMap");
     let metadata = object.get_mut("metadata").map(Value::take);
     let mut unknown = Vec::new();
@@ -122,7 +122,7 @@ fn check_custom(
     apply_field_validation(unknown, duplicates, Vec::new(), mode)
 }
 
-/// As [`check_parsed`], for any type in the tree by its OpenAPI name (`io.k8s.api.autoscaling.v1.Scale`).
+/// Like [`check_parsed`], for any built-in type given by its OpenAPI name (`io.k8s.api.autoscaling.v1.Scale`).
 pub fn check_type(
     definition: &str,
     version: &str,
@@ -138,7 +138,7 @@ pub fn check_type(
     })
 }
 
-/// As [`check_parsed`], for what a patch made of an object: the patch is at fault, so it is named, as in Kubernetes.
+/// Like [`check_parsed`], for the result of a patch. Errors are attributed to the patch, as in Kubernetes.
 pub fn check_patched(
     kind: &Kind,
     object: &mut Value,
@@ -153,7 +153,7 @@ pub fn check_patched(
     check_patched_type(&kind.openapi_name(), object, duplicates, mode, patch)
 }
 
-/// As [`check_patched`], for any type in the tree by its OpenAPI name.
+/// Like [`check_patched`], for any built-in type given by its OpenAPI name.
 pub fn check_patched_type(
     definition: &str,
     object: &mut Value,
@@ -178,7 +178,7 @@ fn root(definition: &str) -> Result<(usize, &'static str), Status> {
     }
 }
 
-/// Answers with warnings, or with why the object is refused.
+/// Checks an object of a built-in type. Returns warnings, or the reason for rejecting the object.
 fn check_built_in(
     definition: &str,
     root: usize,
@@ -196,7 +196,7 @@ fn check_built_in(
     apply_field_validation(unknown, duplicates, legacy_warnings, mode)
 }
 
-/// What comes of unknown and repeated fields.
+/// Turns unknown and duplicate fields into warnings or an error, according to `mode`.
 fn apply_field_validation(
     unknown: Vec<String>,
     duplicates: Vec<String>,

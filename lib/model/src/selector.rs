@@ -14,7 +14,7 @@ use serde_json::Value;
 use crate::status::Status;
 pub use fields::{FieldRequirement, FieldSelector};
 
-/// What a requirement asks of a label.
+/// The operator of a label requirement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Operator {
     Equals,
@@ -43,7 +43,7 @@ pub struct LabelSelector {
     matches_nothing: bool,
 }
 
-/// Why a selector is none; the text is Kubernetes' own.
+/// A selector parse error, with the same text as Kubernetes.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct SelectorError(pub String);
@@ -55,7 +55,7 @@ impl From<SelectorError> for Status {
 }
 
 impl LabelSelector {
-    /// Matches every object.
+    /// Returns a selector that matches every object.
     pub fn everything() -> LabelSelector {
         LabelSelector {
             requirements: Vec::new(),
@@ -63,7 +63,7 @@ impl LabelSelector {
         }
     }
 
-    /// Matches no object.
+    /// Returns a selector that matches no object.
     pub fn nothing() -> LabelSelector {
         LabelSelector {
             requirements: Vec::new(),
@@ -71,7 +71,7 @@ impl LabelSelector {
         }
     }
 
-    /// Exact values for each label, as a Service's `spec.selector`. Empty matches everything.
+    /// Creates an equality selector from a map, such as a Service's `spec.selector`. An empty map matches everything.
     pub fn from_map(labels: &BTreeMap<String, String>) -> LabelSelector {
         let requirements = labels
             .iter()
@@ -87,7 +87,7 @@ impl LabelSelector {
         }
     }
 
-    /// Reads the string form.
+    /// Parses the string syntax.
     pub fn parse(text: &str) -> Result<LabelSelector, SelectorError> {
         let mut requirements = syntax::parse(text).map_err(SelectorError)?;
         requirements.sort_by(|a, b| a.key.cmp(&b.key));
@@ -97,7 +97,7 @@ impl LabelSelector {
         })
     }
 
-    /// Reads a `metav1.LabelSelector`. Null matches nothing, an empty object everything.
+    /// Parses a `metav1.LabelSelector`. Null matches nothing, and an empty object matches everything.
     pub fn from_json(selector: &Value) -> Result<LabelSelector, SelectorError> {
         let Some(selector) = selector.as_object() else {
             return Ok(LabelSelector::nothing());
@@ -161,7 +161,7 @@ impl LabelSelector {
                 .all(|r| r.matches(labels.get(&r.key).and_then(Value::as_str)))
     }
 
-    /// The only value that a label can have where everything else matches, too.
+    /// Returns the value that the selector requires for a label, if it allows exactly one.
     pub fn exact(&self, key: &str) -> Option<&str> {
         let equals = |operator| {
             matches!(
@@ -178,12 +178,12 @@ impl LabelSelector {
             .map(String::as_str)
     }
 
-    /// Whether every object matches.
+    /// Returns true if the selector matches every object.
     pub fn is_everything(&self) -> bool {
         self.requirements.is_empty() && !self.matches_nothing
     }
 
-    /// Whether no object can match.
+    /// Returns true if the selector matches no object.
     pub fn is_nothing(&self) -> bool {
         self.matches_nothing
     }
@@ -251,7 +251,7 @@ impl fmt::Display for LabelSelector {
     }
 }
 
-/// Checks a requirement as Kubernetes' NewRequirement does.
+/// Validates and creates a requirement, like Kubernetes' `labels.NewRequirement`.
 fn requirement(
     key: String,
     operator: Operator,
@@ -314,9 +314,9 @@ fn check_key(key: &str) -> Result<(), String> {
     ))
 }
 
-/// Longest name part of a label key, and longest label value.
+/// Maximum length of a label value and of the name part of a label key.
 const LABEL_MAX_BYTES: usize = 63;
-/// Longest prefix of a label key: a DNS name.
+/// Maximum length of a label key's prefix, which is a DNS subdomain.
 const PREFIX_MAX_BYTES: usize = 253;
 
 const NAME_PROBLEM: &str = "must consist of alphanumeric characters, '-', '_' or '.', and must start and end with an alphanumeric character (e.g. 'MyName',  or 'my.name',  or '123-abc', regex used for validation is '([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9]')";

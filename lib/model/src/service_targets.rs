@@ -1,5 +1,5 @@
-//! Services that lead nowhere, as far as manifests tell: a selector that no pod answers to, and a port by a name that no
-//! container has.
+//! Detects Services without backends from manifests alone: a selector that matches no pod, or a named target port that
+//! no container defines.
 
 use std::collections::BTreeMap;
 
@@ -12,22 +12,22 @@ use crate::typed::Typed;
 
 type Labels = BTreeMap<String, String>;
 
-/// A pod, or what makes pods.
+/// A pod, or a workload with a pod template.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Source {
-    /// For people: `Deployment web`.
+    /// Display name, such as `Deployment web`.
     pub name: String,
     labels: Labels,
-    /// Names and protocols.
+    /// The name and protocol of each container port.
     ports: Vec<(String, String)>,
 }
 
-/// What is wrong with a Service, for people.
+/// A problem with a Service, with a message for the user.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Problem {
-    /// No pod has the labels that it selects by.
+    /// The selector matches no pod.
     Selector(String),
-    /// Those that it selects have no port of a name.
+    /// The selected pods do not define a named target port.
     Port(String),
 }
 
@@ -51,7 +51,7 @@ impl Source {
         }
     }
 
-    /// From a template, or from a pod, which has all that a template has. `None` where it is neither.
+    /// Creates a source from a pod template or a pod. Returns `None` if the value is neither.
     pub fn read(name: String, template: Value) -> Option<Source> {
         let template = PodTemplateSpec::read(template).ok()?;
         let spec = template.spec.as_ref()?;
@@ -63,14 +63,14 @@ impl Source {
         !selector.is_empty() && selector.iter().all(has)
     }
 
-    /// Whether its pods listen, and no Service of these leads to them: whoever writes a Service that leads to nobody may
-    /// have meant them.
+    /// Returns true if a selector that matches nothing was probably meant for these pods: they share a label key with
+    /// it, declare ports, and are not selected by any of `others`.
     pub fn is_likely_target(&self, selector: &Labels, others: &[Labels]) -> bool {
         let shares_key = selector.keys().any(|key| self.labels.contains_key(key));
         shares_key && !self.ports.is_empty() && !others.iter().any(|other| self.is_selected(other))
     }
 
-    /// Its labels of the selector's keys.
+    /// Formats the source's labels for the selector's keys.
     pub fn labels_for(&self, selector: &Labels) -> String {
         let own = selector
             .keys()
@@ -86,7 +86,7 @@ fn format_labels<'a>(labels: impl Iterator<Item = (&'a String, &'a String)>) -> 
     pairs.join(",")
 }
 
-/// The labels by which a Service finds its pods; `None` where it has others find them.
+/// Returns a Service's pod selector, or `None` if it has none or is of type ExternalName.
 pub fn selector(service: &Service) -> Option<&Labels> {
     let spec = service.spec.as_ref()?;
     let is_external = spec.type_.as_deref() == Some("ExternalName");
@@ -94,7 +94,7 @@ pub fn selector(service: &Service) -> Option<&Labels> {
     selector.filter(|_| !is_external)
 }
 
-/// What is wrong with a Service where these are all the pods and all that makes some.
+/// Returns the problems of a Service, given all pods and workloads that it could select.
 pub fn problems(service: &Service, sources: &[Source]) -> Vec<Problem> {
     let Some(selector) = selector(service) else {
         return Vec::new();
@@ -171,7 +171,7 @@ mod tests {
             problems(&service(json!({"app": "wbe"}), json!(8080)), &all),
             [problem]
         );
-        // Endpoints that others write.
+        // A Service without a selector has manually managed endpoints.
         assert_eq!(problems(&service(json!({}), json!("x")), &all), []);
     }
 

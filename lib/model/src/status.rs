@@ -1,4 +1,4 @@
-//! Refusals in Kubernetes' own words, codes and reasons (`metav1.Status`).
+//! API errors (`metav1.Status`), with the same messages, codes and reasons as Kubernetes.
 
 mod field;
 
@@ -13,7 +13,7 @@ use crate::kinds::Kind;
 /// Most field errors that a status lists. A request can cause one for every few bytes, each with a long message.
 pub const MAX_CAUSES: usize = 256;
 
-/// Longest field path that is quoted in full where a message can have many.
+/// Maximum length of a quoted field path in messages that can contain many paths.
 const MAX_QUOTED_BYTES: usize = 1024;
 
 /// Returns the text, cut at [`MAX_QUOTED_BYTES`] and marked with `...` if it is longer.
@@ -27,7 +27,7 @@ pub(crate) fn abbreviated(text: &str) -> Cow<'_, str> {
     ))
 }
 
-/// Why a request was refused. `Display` is the message.
+/// An API error. `Display` prints the message.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 #[error("{message}")]
 pub struct Status {
@@ -36,13 +36,14 @@ pub struct Status {
     /// Machine-readable reason, such as `NotFound`.
     pub reason: String,
     pub message: String,
-    /// `metav1.StatusDetails`, where there are any.
+    /// The `metav1.StatusDetails`, if any.
     pub details: Option<Value>,
-    /// What the client is told beside it, in headers.
+    /// Warnings that are sent to the client in `Warning` headers.
     pub warnings: Vec<String>,
 }
 
-/// Names a resource in details and messages; group-resource for most errors, group-kind for `Invalid`.
+/// Builds the `details` that identify an object. `kind` is the resource name for most errors, and the kind for
+/// `Invalid`.
 fn details(group: &str, kind: &str, name: &str) -> Map<String, Value> {
     let mut details = Map::new();
     if !name.is_empty() {
@@ -87,7 +88,7 @@ impl Status {
         Status::for_object(kind, name, 404, "NotFound", message)
     }
 
-    /// For a path that names no resource at all.
+    /// Returns the 404 for a path that matches no resource.
     pub fn path_not_found() -> Status {
         Status::new(
             404,
@@ -97,7 +98,7 @@ impl Status {
         )
     }
 
-    /// For something that Kubernetes serves and this cluster does not: `why` says what serves the purpose.
+    /// Returns the 404 for a Kubernetes API that Trireme does not serve. `reason` names the alternative.
     pub fn not_served(reason: &str) -> Status {
         let mut status = Status::path_not_found();
         status.message = format!("{}: {reason}", status.message);
@@ -117,18 +118,18 @@ impl Status {
         Status::for_object(kind, name, 409, "Conflict", message)
     }
 
-    /// The write was based on an older version of the object than the stored one.
+    /// Returns the conflict for a write that is based on an outdated resource version.
     pub fn modified(kind: &Kind, name: &str) -> Status {
         let reason = "the object has been modified; please apply your changes to the latest version and try again";
         Status::conflict(kind, name, reason)
     }
 
-    /// The object is not what its kind allows; lists the first [`MAX_CAUSES`] errors. `errors` must not be empty.
+    /// Returns the error for a failed validation, listing the first [`MAX_CAUSES`] errors. `errors` must not be empty.
     pub fn invalid(kind: &Kind, name: &str, errors: Vec<FieldError>) -> Status {
         Status::invalid_kind(kind.group(), kind.kind(), name, errors)
     }
 
-    /// As [`Status::invalid`], for kinds outside the table (`DeleteOptions`, `Scale`).
+    /// Like [`Status::invalid`], for kinds that are not in the registry (`DeleteOptions`, `Scale`).
     pub fn invalid_kind(
         group: &str,
         kind: &str,
@@ -184,7 +185,7 @@ impl Status {
         )
     }
 
-    /// For a path outside resources, such as `/metrics`.
+    /// Returns the 403 for a non-resource path such as `/metrics`.
     pub fn forbidden_path(reason: &str) -> Status {
         Status::new(
             403,
@@ -198,7 +199,7 @@ impl Status {
         Status::new(401, "Unauthorized", "Unauthorized", None)
     }
 
-    /// The revision asked for has been compacted, or a continue token is too old.
+    /// Returns the error for a compacted revision or an expired continue token.
     pub fn expired(message: impl Into<String>) -> Status {
         Status::new(410, "Expired", message, None)
     }
@@ -215,7 +216,7 @@ impl Status {
         Status::for_object(kind, "", 405, "MethodNotAllowed", message)
     }
 
-    /// For a path that names no resource.
+    /// Returns the 405 for a non-resource path.
     pub fn method_not_allowed_here() -> Status {
         let message = "the server does not allow this method on the requested resource";
         Status::new(405, "MethodNotAllowed", message, Some(json!({})))
@@ -280,7 +281,7 @@ impl Status {
         Status::new(503, "ServiceUnavailable", message, None)
     }
 
-    /// The `metav1.Status` object to answer with.
+    /// Returns the `metav1.Status` object for the response body.
     pub fn to_value(&self) -> Value {
         let mut status = json!({
             "kind": "Status",
@@ -297,7 +298,7 @@ impl Status {
         status
     }
 
-    /// Reads a `metav1.Status`, as a client of the API gets it.
+    /// Parses a `metav1.Status` from an API response. Returns `None` if the value is not a failure status.
     pub fn from_value(value: &Value) -> Option<Status> {
         let text = |field: &str| value.get(field).and_then(Value::as_str).unwrap_or("");
         if text("kind") != "Status" || text("status") == "Success" {
@@ -321,7 +322,7 @@ impl Status {
     }
 }
 
-/// The `metav1.Status` that says a deletion went well.
+/// Returns the `metav1.Status` for a successful deletion.
 pub fn success(kind: &Kind, name: &str, uid: &str) -> Value {
     let mut details = details(kind.group(), kind.plural(), name);
     if !uid.is_empty() {

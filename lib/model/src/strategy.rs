@@ -1,5 +1,5 @@
-//! What the server itself writes into an object on its way in: identity, times, generation, and which half of the
-//! object (spec or status) a request may change.
+//! Create and update strategies, as in the Kubernetes registry: they set the server-managed fields (UID, timestamps,
+//! generation) and restrict a request to either spec or status.
 
 pub mod dual_stack;
 pub(crate) mod service;
@@ -11,7 +11,7 @@ use crate::meta::{self, map_mut, metadata_mut};
 use crate::quantity::Quantity;
 use crate::status::Status;
 
-/// Metadata only the server writes; an update keeps the stored values whatever the request says.
+/// Server-managed metadata. An update keeps the stored values and ignores those in the request.
 const SERVER_METADATA: [&str; 6] = [
     "uid",
     "creationTimestamp",
@@ -21,27 +21,27 @@ const SERVER_METADATA: [&str; 6] = [
     "selfLink",
 ];
 
-/// Metadata that may be written together with the status, where a kind allows it.
+/// Metadata fields that some kinds allow a status update to change.
 pub(crate) const STATUS_WRITABLE_METADATA: [&str; 2] = ["labels", "annotations"];
 
-/// Whether status is a subresource of this kind, so that plain writes leave it alone.
+/// Returns true if the kind has a status subresource, so that writes to the main resource ignore status.
 fn has_status(kind: &Kind) -> bool {
     kind.subresource("status").is_some()
 }
 
-/// Whether a PUT of an object that does not exist creates it. Kubernetes decides it kind by kind
-/// (`AllowCreateOnUpdate` of its strategies).
+/// Returns true if a PUT creates an object that does not exist, like `AllowCreateOnUpdate` in Kubernetes.
 pub fn creates_on_update(kind: &Kind) -> bool {
     kind.rules().allows_create_on_update()
 }
 
-/// Whether an update must say which version it replaces: leases are how programs exclude each other.
+/// Returns true if an update must specify a resource version. Leases require one, because clients use them for mutual
+/// exclusion.
 pub fn needs_version_on_update(kind: &Kind) -> bool {
     kind.rules().requires_resource_version()
 }
 
-/// Fits a new object for storing: identity, time of creation, first generation, initial status.
-/// Whatever the request says about those is overwritten.
+/// Prepares a new object for storage. Sets the UID, creation timestamp, generation and initial status, overwriting any
+/// values in the request.
 pub fn prepare_create(kind: &Kind, object: &mut Value, uid: &str, now: jiff::Timestamp) {
     let map = map_mut(object);
     map.insert("apiVersion".to_owned(), kind.api_version().into());
@@ -75,8 +75,8 @@ pub fn prepare_create(kind: &Kind, object: &mut Value, uid: &str, now: jiff::Tim
     rules.prepare_create(object);
 }
 
-/// Fits an update of the main resource: the server's own metadata and the status stay as stored, and the generation
-/// grows when the specification changed.
+/// Prepares an update of the main resource. Keeps the stored status and server-managed metadata, and increments the
+/// generation if the spec changed.
 pub fn prepare_update(kind: &Kind, new: &mut Value, old: &Value) {
     prepare_metadata(kind, new, old);
     if has_status(kind) {
@@ -93,7 +93,7 @@ pub fn prepare_update(kind: &Kind, new: &mut Value, old: &Value) {
     }
 }
 
-/// Fits an update of `status`: everything but the status stays as stored.
+/// Prepares an update of the `status` subresource. Everything but the status keeps its stored value.
 pub fn prepare_status_update(kind: &Kind, new: &mut Value, old: &Value) {
     let status = new.get("status").cloned();
     let managed_fields = new
@@ -137,7 +137,7 @@ pub fn prepare_status_update(kind: &Kind, new: &mut Value, old: &Value) {
     kind.rules().prepare_status(new, old);
 }
 
-/// Fits a decision on a request for a certificate: of the status only the conditions change.
+/// Prepares an update of a CSR's `approval` subresource. Within the status, only the conditions change.
 pub fn prepare_approval(kind: &Kind, new: &mut Value, old: &Value) {
     let conditions = new["status"]["conditions"].clone();
     prepare_status_update(kind, new, old);
@@ -149,7 +149,7 @@ pub fn prepare_approval(kind: &Kind, new: &mut Value, old: &Value) {
     };
 }
 
-/// Fits a `namespaces/finalize` update: only `spec.finalizers` changes.
+/// Prepares a `namespaces/finalize` update. Only `spec.finalizers` changes.
 pub fn prepare_finalize(new: &mut Value, old: &Value) {
     let finalizers = new
         .get("spec")
@@ -190,7 +190,7 @@ fn prepare_metadata(kind: &Kind, new: &mut Value, old: &Value) {
     }
 }
 
-/// An owner that is named twice in the same words is one owner.
+/// Removes identical duplicates from `ownerReferences`.
 fn dedup_owner_references(metadata: &mut Map<String, Value>) {
     if let Some(Value::Array(owners)) = metadata.get_mut("ownerReferences")
         && owners.len() > 1
@@ -200,8 +200,8 @@ fn dedup_owner_references(metadata: &mut Map<String, Value>) {
     }
 }
 
-/// Whether two objects agree in what generations count: everything beside identity and status. A defined kind has a status
-/// only where it says so.
+/// Returns true if two objects are equal in the fields that affect the generation: all but type, metadata and status. A
+/// custom resource's status counts unless it is a subresource.
 fn same_content(kind: &Kind, one: &Value, other: &Value) -> bool {
     let ignores_status = has_status(kind) || !kind.is_from_crd();
     let counts = |name: &str| match name {
@@ -217,7 +217,7 @@ fn same_content(kind: &Kind, one: &Value, other: &Value) -> bool {
     fields(one) == fields(other) && one.as_object().into_iter().flatten().all(agrees)
 }
 
-/// Leaves a field as it is stored.
+/// Restores a top-level field to its stored value.
 pub(crate) fn keep(new: &mut Value, old: &Value, field: &str) {
     match old.get(field) {
         Some(value) => map_mut(new).insert(field.to_owned(), value.clone()),
@@ -225,8 +225,8 @@ pub(crate) fn keep(new: &mut Value, old: &Value, field: &str) {
     };
 }
 
-/// `Guaranteed`, `Burstable` or `BestEffort`, from the CPU and memory of the pod as a whole where it has any, else from those
-/// of all containers.
+/// Returns a pod's QoS class, from its pod-level CPU and memory resources if it has any, or else from those of all its
+/// containers.
 pub fn quality_of_service(pod: &Value) -> &'static str {
     let mut any = false;
     let mut guaranteed = true;
@@ -257,7 +257,7 @@ pub fn quality_of_service(pod: &Value) -> &'static str {
     }
 }
 
-/// A quantity's thousandths, from a string or a number.
+/// Parses a quantity from a string or number, in milli-units.
 fn quantity(value: &Value) -> Option<i128> {
     let text = match value {
         Value::String(text) => text.clone(),
@@ -267,7 +267,7 @@ fn quantity(value: &Value) -> Option<i128> {
     Quantity::parse(&text).ok().map(|quantity| quantity.milli())
 }
 
-/// The `autoscaling/v1` Scale of an object whose kind has one.
+/// Returns the `autoscaling/v1` Scale of an object whose kind has a scale subresource.
 pub fn scale_of(kind: &Kind, object: &Value) -> Value {
     let source = object.get("metadata").and_then(Value::as_object);
     let mut metadata = Map::new();
@@ -302,7 +302,7 @@ pub fn scale_of(kind: &Kind, object: &Value) -> Value {
     })
 }
 
-/// Refuses to show a Scale of an object that does not say how many it wants, where nothing says so for it.
+/// Fails if a custom resource lacks the spec replicas field, which has no default for its Scale.
 pub fn check_scale(kind: &Kind, object: &Value) -> Result<(), Status> {
     let (path, _) = kind.rules().replica_paths();
     let found = path
@@ -315,8 +315,8 @@ pub fn check_scale(kind: &Kind, object: &Value) -> Result<(), Status> {
     Ok(())
 }
 
-/// Sets the replicas of `object` to those of `scale`; identity and precondition of the scale are the caller's to
-/// check with [`meta::uid`] and [`meta::resource_version`].
+/// Copies the replica count from `scale` to `object`. The caller must check the Scale's [`meta::uid`] and
+/// [`meta::resource_version`] preconditions.
 pub fn merge_scale(kind: &Kind, object: &mut Value, scale: &Value) {
     let replicas = scale
         .get("spec")
@@ -415,7 +415,7 @@ mod tests {
             quality_of_service(&pod(json!({"requests": {"cpu": "1"}}))),
             "Burstable"
         );
-        // What the pod as a whole has counts alone.
+        // Pod-level resources override those of the containers.
         let mut whole = pod(json!({"requests": {"cpu": "1"}}));
         whole["spec"]["resources"] = json!({"limits": both, "requests": both});
         assert_eq!(quality_of_service(&whole), "Guaranteed");

@@ -17,7 +17,7 @@ pub use duration::human_duration;
 pub(crate) use duration::since;
 pub use pod::{PodSummary, summarize as summarize_pod};
 
-/// What each row carries beside its cells, as `includeObject` asks.
+/// The `includeObject` parameter: how much of the object each row includes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum IncludeObject {
     None,
@@ -28,7 +28,7 @@ pub enum IncludeObject {
 }
 
 impl IncludeObject {
-    /// Reads the query parameter; empty means metadata.
+    /// Parses the query parameter. The default is `Metadata`.
     pub fn parse(text: &str) -> Option<IncludeObject> {
         match text {
             "" | "Metadata" => Some(IncludeObject::Metadata),
@@ -39,15 +39,16 @@ impl IncludeObject {
     }
 }
 
-/// A table on its way out, written row by row: objects are many, and most of each is shown by no cell.
+/// A Table response, encoded row by row to save memory: lists can be long, and cells show only a small part of each
+/// object.
 pub struct Table {
     json: Vec<u8>,
     is_empty: bool,
 }
 
 impl Table {
-    /// `metadata` is the list's (`resourceVersion`, `continue`, `remainingItemCount`), or for one object its
-    /// `resourceVersion`. A watch names the columns only once.
+    /// Starts a table. `metadata` is the list metadata (`resourceVersion`, `continue`, `remainingItemCount`), or the
+    /// `resourceVersion` of a single object. A watch includes the column definitions only once.
     pub fn begin(kind: &Kind, metadata: &Value, include_columns: bool) -> Table {
         let columns: Value = match include_columns {
             true => {
@@ -65,8 +66,8 @@ impl Table {
         }
     }
 
-    /// Adds an object's row, of which the managers of its fields need not be known. `beside` writes what the row carries as
-    /// its object, if it carries one.
+    /// Appends an object's row. The object does not need its `managedFields`. `write_object`, if given, writes the
+    /// row's `object` field.
     pub fn row(
         &mut self,
         kind: &Kind,
@@ -98,7 +99,7 @@ impl Table {
     }
 }
 
-/// Writes an object's metadata alone, as clients ask for with `as=PartialObjectMetadata`.
+/// Writes an object's metadata as a PartialObjectMetadata.
 pub fn write_partial(json: &mut Vec<u8>, metadata: impl FnOnce(&mut Vec<u8>)) {
     json.extend_from_slice(
         b"{\"kind\":\"PartialObjectMetadata\",\"apiVersion\":\"meta.k8s.io/v1\",\"metadata\":",
@@ -109,6 +110,6 @@ pub fn write_partial(json: &mut Vec<u8>, metadata: impl FnOnce(&mut Vec<u8>)) {
 
 /// Appends a value as JSON.
 pub fn write(json: &mut Vec<u8>, value: &Value) {
-    // Memory takes everything, and every value can be written.
+    // Serializing a `Value` into a `Vec` cannot fail.
     let _ = serde_json::to_writer(json, value);
 }

@@ -1,7 +1,7 @@
-//! Objects as values of Kubernetes' own types, and of Istio's and MetalLB's.
+//! Conversion between JSON values and the typed structs of Kubernetes, Istio and MetalLB.
 //!
-//! What reads and writes them is more code than most crates here, so it is compiled in this one alone: a Deployment brings all that
-//! a Pod does. Who needs a type that is not listed adds a line.
+//! The serde code for these types is larger than most crates in the workspace (a Deployment includes all of Pod), so it
+//! is instantiated only in this crate. To use another type, add it to the lists below.
 
 use k8s_openapi::api::{
     apps, autoscaling, batch, coordination, core, discovery, flowcontrol, networking, policy, rbac,
@@ -24,7 +24,7 @@ pub trait Written {
 macro_rules! typed {
     ($($name:ty $(, after $prepare:ident)?;)*) => {
         $(impl Typed for $name {
-            // Who calls it would compile all of it again.
+            // Inlining would recompile the deserializer in every calling crate.
             #[inline(never)]
             fn read(value: Value) -> Result<Self> {
                 $(let value = $prepare(value);)?
@@ -34,8 +34,9 @@ macro_rules! typed {
     };
 }
 
-/// Kubernetes takes conditions of these kinds that do not say since when they hold, and the type of conditions has no room for that.
-/// Unread, a Service would lead nowhere for a remark in its status.
+/// Sets a missing `lastTransitionTime` to the Unix epoch. Kubernetes accepts such conditions on these kinds, but the
+/// Rust type requires the field. Otherwise one incomplete condition would make a Service undecodable and cut off its
+/// traffic.
 fn dated(mut object: Value) -> Value {
     let conditions = object.pointer_mut("/status/conditions");
     let conditions = conditions.and_then(Value::as_array_mut).into_iter();

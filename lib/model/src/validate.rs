@@ -1,9 +1,9 @@
-//! Whether an object is what its kind allows, and whether a change is: every fault found, each with its field, in
-//! Kubernetes' words.
+//! Validation of objects and updates. All errors are collected, each with its field path and the same message as
+//! Kubernetes.
 //!
-//! What a kind asks stands in its own file (`kinds/`), what several share in files below this one.
-//! Objects come here checked by [`crate::schema`] and filled by [`crate::defaults`]; on anything else the answers are
-//! still well-formed, only less to the point.
+//! Kind-specific rules are in `kinds/`, and shared ones in this module's submodules. Objects are expected to have
+//! passed [`crate::schema`] and [`crate::defaults`]; other input still yields well-formed errors, but less precise
+//! ones.
 
 pub(crate) mod address;
 pub(crate) mod admission;
@@ -48,12 +48,12 @@ use crate::kinds::{self, Errors, Kind};
 use crate::mirror_pod;
 use crate::status::{FieldError, FieldErrorKind};
 
-/// Faults of a new object.
+/// Validates a new object.
 pub fn create(kind: &Kind, object: &Value) -> Vec<FieldError> {
     with_warnings(kind, object, None).0
 }
 
-/// Faults of an object that is new or changed, and what is odd about the change, though it is allowed.
+/// Validates a new or updated object. Returns the errors and the warnings.
 pub fn with_warnings(
     kind: &Kind,
     new: &Value,
@@ -73,8 +73,8 @@ pub fn with_warnings(
     }
     let warnings = kind.rules().validate_with_warnings(new, old, &mut errors);
     check_field_formats(kind, false, new, &mut errors);
-    // Rules may have become stricter since it was stored, and it must be possible to scale, label and delete it. Those of a
-    // definition know that themselves.
+    // Ratchet errors that the stored object already has: validation may have become stricter, and scaling, labeling and
+    // deleting must still work. Custom resources do their own ratcheting.
     if let Some(old) = old.filter(|_| !errors.is_empty() && !kind.is_custom()) {
         let mut existing = Errors::new();
         kind.rules().validate(old, &mut existing);
@@ -84,7 +84,7 @@ pub fn with_warnings(
     (errors, warnings)
 }
 
-/// Faults of what is in a changed object, but for those that it was stored with.
+/// Validates the content of an updated object, ignoring errors that the stored object already has.
 pub(crate) fn ratcheted_errors(kind: &Kind, new: &Value, old: &Value, errors: &mut Errors) {
     let (mut found, mut existing) = (Errors::new(), Errors::new());
     kind.rules().validate(new, &mut found);
@@ -109,29 +109,29 @@ fn remove_known(errors: &mut Errors, existing: &[FieldError]) {
     errors.retain(|error| !existing.contains(&key(error)));
 }
 
-/// Faults by the kind's table: in the status, or beside it.
+/// Checks the kind's field formats, either inside or outside `status`.
 fn check_field_formats(kind: &Kind, in_status: bool, object: &Value, errors: &mut Errors) {
     let all = kind.rules().field_formats().iter();
     let chosen = all.filter(|(path, _)| path.starts_with("status.") == in_status);
     field_format::check(chosen, object, "", errors);
 }
 
-/// What is odd about an object, though it is allowed.
+/// Returns warnings about an object that is valid but probably not as intended.
 pub fn warnings(kind: &Kind, object: &Value) -> Vec<String> {
     kind.rules().warnings(object)
 }
 
-/// Faults of a changed object: those it has, and changes its kind does not allow.
+/// Validates an updated object, including changes to immutable fields.
 pub fn update(kind: &Kind, new: &Value, old: &Value) -> Vec<FieldError> {
     with_warnings(kind, new, Some(old)).0
 }
 
-/// Faults of a changed status. Everything beside the status is as stored already.
+/// Validates a status update. The rest of the object must already equal the stored one.
 pub fn status_update(kind: &Kind, new: &Value, old: &Value) -> Vec<FieldError> {
     status_with_warnings(kind, new, old).0
 }
 
-/// As [`judge`], of a changed status.
+/// Validates a status update. Returns the errors and the warnings.
 pub fn status_with_warnings(
     kind: &Kind,
     new: &Value,
@@ -152,7 +152,7 @@ pub fn status_with_warnings(
     (errors, warnings)
 }
 
-/// Faults of a change made through `pods/ephemeralcontainers`: existing ones stay as they are.
+/// Validates an update through `pods/ephemeralcontainers`, which must not change existing ephemeral containers.
 pub fn ephemeral_containers_update(new: &Value, old: &Value) -> Vec<FieldError> {
     if mirror_pod::is_mirror(old) {
         let detail = "static pods do not support ephemeral containers";
@@ -165,7 +165,7 @@ pub fn ephemeral_containers_update(new: &Value, old: &Value) -> Vec<FieldError> 
     errors
 }
 
-/// Faults of a decision on a request for a certificate.
+/// Validates an update through a CSR's `approval` subresource.
 pub fn approval_update(new: &Value, old: &Value) -> Vec<FieldError> {
     let mut errors = Errors::new();
     metadata::update(kinds::CERTIFICATE_SIGNING_REQUEST, new, old, &mut errors);
@@ -173,7 +173,7 @@ pub fn approval_update(new: &Value, old: &Value) -> Vec<FieldError> {
     errors
 }
 
-/// Faults of an autoscaling/v1 Scale.
+/// Validates an `autoscaling/v1` Scale.
 pub fn scale(scale: &Value) -> Vec<FieldError> {
     let mut errors = Errors::new();
     if text(&scale["metadata"], "name").is_empty() {
@@ -186,7 +186,7 @@ pub fn scale(scale: &Value) -> Vec<FieldError> {
     errors
 }
 
-/// Faults of a core/v1 Binding.
+/// Validates a `core/v1` Binding.
 pub fn binding(binding: &Value) -> Vec<FieldError> {
     let mut errors = Errors::new();
     let kind = text(&binding["target"], "kind");
@@ -203,9 +203,9 @@ pub fn binding(binding: &Value) -> Vec<FieldError> {
     errors
 }
 
-/// Faults of an authentication/v1 TokenRequest.
+/// Validates an `authentication.k8s.io/v1` TokenRequest.
 pub fn token_request(request: &Value) -> Vec<FieldError> {
-    /// Ten minutes, as Kubernetes asks.
+    /// Minimum token lifetime: ten minutes, as in Kubernetes.
     const MIN_SECONDS: i64 = 600;
     let mut errors = Errors::new();
     if let Some(seconds) = request["spec"]["expirationSeconds"].as_i64() {
@@ -227,7 +227,7 @@ pub fn token_request(request: &Value) -> Vec<FieldError> {
     errors
 }
 
-/// The elements of a list, or none.
+/// Returns the items of a list, or an empty slice for any other value.
 pub(crate) fn items(value: &Value) -> &[Value] {
     value.as_array().map(Vec::as_slice).unwrap_or_default()
 }
@@ -235,7 +235,7 @@ pub(crate) fn items(value: &Value) -> &[Value] {
 /// The items of a list by one of their string fields.
 pub(crate) type Index<'a> = BTreeMap<&'a str, &'a Value>;
 
-/// Indexes a list, so that checking another list against it takes linear time. Of equal keys the first counts.
+/// Indexes a list, so that checking another list against it takes linear time. For duplicate keys, the first item wins.
 pub(crate) fn index_by<'a>(list: &'a Value, field: &str) -> Index<'a> {
     let mut index = Index::new();
     for item in items(list) {
@@ -244,12 +244,12 @@ pub(crate) fn index_by<'a>(list: &'a Value, field: &str) -> Index<'a> {
     index
 }
 
-/// A string field, empty where there is none.
+/// Returns a string field, or an empty string if it is missing.
 pub(crate) fn text<'a>(value: &'a Value, field: &str) -> &'a str {
     value[field].as_str().unwrap_or("")
 }
 
-/// Complains about a field that changed.
+/// Reports an error if the immutable field at `path` changed.
 pub(crate) fn check_immutable(
     new: &Value,
     old: &Value,
@@ -267,7 +267,7 @@ pub(crate) fn check_immutable(
     }
 }
 
-/// Complains about negative numbers among the named fields.
+/// Reports an error for each named field that is negative.
 pub(crate) fn not_negative(value: &Value, path: &str, fields: &[&str], errors: &mut Errors) {
     for field in fields {
         if let Some(number) = value[*field].as_i64().filter(|number| *number < 0) {
@@ -281,7 +281,7 @@ pub(crate) fn not_negative(value: &Value, path: &str, fields: &[&str], errors: &
     }
 }
 
-/// Complains about a string outside the listed ones; an empty one is a missing one.
+/// Reports an error if a string field is empty or not one of `allowed`.
 pub(crate) fn one_of(
     value: &Value,
     path: &str,

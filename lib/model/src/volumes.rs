@@ -1,33 +1,34 @@
-//! What servers and nodes both know of persistent volumes: names of marks, and which claim a pod's volume means.
+//! Persistent volume names, annotations and finalizers shared by servers and nodes.
 //!
-//! A claim of a class whose provisioner is [`LOCAL_PATH`] gets a directory of the node that its first pod goes to. The
-//! controller makes the volume, with [`LOCAL_PATH`] among its finalizers; the node makes the directory when a pod first
-//! mounts it. When the volume is deleted, that node alone takes the finalizer away, after the directory is gone: whoever
-//! dies in between, the other half is still to be done, and still written down.
+//! A claim whose StorageClass has the provisioner [`LOCAL_PATH`] gets a directory on the node of its first pod. The
+//! controller creates the PersistentVolume with the [`LOCAL_PATH`] finalizer, and the node creates the directory on
+//! first mount. On deletion, only that node removes the finalizer, after it has deleted the directory. If either side
+//! crashes in between, the finalizer records the remaining work.
 
 use std::borrow::Cow;
 
 use k8s_openapi::api::core::v1::Volume;
 use sha2::{Digest, Sha256};
 
-/// The provisioner of directories, and the finalizer of their volumes.
+/// Name of the local-path provisioner, and the finalizer on its volumes.
 pub const LOCAL_PATH: &str = "trireme.dev/local-path";
-/// Labels a volume with the node that has its directory.
+/// Volume label that names the node that holds the directory.
 pub const NODE_LABEL: &str = "trireme.dev/node";
-/// Annotates a node with the directory below which it keeps volumes; a node without it cannot make any.
+/// Node annotation with the root directory for local volumes. A node without it cannot provision any.
 pub const DIRECTORY: &str = "trireme.dev/volumes";
-/// Annotates a volume with its provisioner.
+/// Volume annotation that names the provisioner.
 pub const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
-/// Annotates a claim with the node that its first pod goes to.
+/// Claim annotation that names the node selected for the claim's first pod.
 pub const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
-/// Keeps a claim as long as a pod mounts it.
+/// Finalizer that protects a claim while a pod uses it.
 pub const CLAIM_PROTECTION: &str = "kubernetes.io/pvc-protection";
-/// Keeps a volume as long as a claim has it.
+/// Finalizer that protects a volume while it is bound to a claim.
 pub const VOLUME_PROTECTION: &str = "kubernetes.io/pv-protection";
-/// The same for a class of attributes that claims or volumes have.
+/// Finalizer that protects a VolumeAttributesClass while a claim or volume uses it.
 pub const ATTRIBUTES_PROTECTION: &str = "kubernetes.io/vac-protection";
 
-/// The name of the claim that a volume of this pod means; the one of an `ephemeral` volume is made for the pod.
+/// Returns the name of the claim that a pod's volume refers to. For an `ephemeral` volume, that is the claim generated
+/// for the pod.
 pub fn claim_of<'a>(pod: &str, volume: &'a Volume) -> Option<Cow<'a, str>> {
     if let Some(source) = &volume.persistent_volume_claim {
         return Some(Cow::Borrowed(&source.claim_name));
@@ -36,12 +37,12 @@ pub fn claim_of<'a>(pod: &str, volume: &'a Volume) -> Option<Cow<'a, str>> {
     ephemeral.map(|_| Cow::Owned(ephemeral_claim(pod, &volume.name)))
 }
 
-/// How the claim of a pod's `ephemeral` volume is called.
+/// Returns the name of the claim for a pod's `ephemeral` volume.
 pub fn ephemeral_claim(pod: &str, volume: &str) -> String {
     format!("{pod}-{volume}")
 }
 
-/// Hexadecimal digits that stand for a text of any length.
+/// Returns the SHA-256 digest of a string in hexadecimal.
 pub fn digest(text: &str) -> String {
     let digest = Sha256::digest(text.as_bytes());
     digest.iter().map(|byte| format!("{byte:02x}")).collect()
@@ -49,21 +50,23 @@ pub fn digest(text: &str) -> String {
 
 const ATTACHMENT: &str = "csi-";
 
-/// How the attachment of a driver's volume to a node is called: as in Kubernetes, so that people find it.
+/// Returns the VolumeAttachment name for a CSI volume and a node. It matches the name in Kubernetes, so that operators
+/// can find it.
 pub fn attachment_name(driver: &str, handle: &str, node: &str) -> String {
     format!("{ATTACHMENT}{}", digest(&format!("{handle}{driver}{node}")))
 }
 
-/// Whether an attachment is called so. Others belong to whoever has made them.
+/// Returns true if the name has the prefix of generated VolumeAttachment names. Other attachments belong to their
+/// creators.
 pub fn is_attachment_name(name: &str) -> bool {
     name.starts_with(ATTACHMENT)
 }
 
-/// How a node's status calls a driver's volume, in `volumesInUse` and `volumesAttached`.
+/// Returns a CSI volume's name in a node's `volumesInUse` and `volumesAttached`.
 ///
-/// The two lists keep a volume from being detached under a pod. The node says first that it uses the volume, and mounts
-/// it when both lists have it; the controller takes it out of `volumesAttached`, of the very status in which nobody uses
-/// it, before it has it detached.
+/// The two lists prevent detaching a volume that a pod uses. The node first adds the volume to `volumesInUse`, and
+/// mounts it once it is in both lists. Before detaching, the controller removes it from `volumesAttached` in the same
+/// status version that shows it as unused.
 pub fn status_name(driver: &str, handle: &str) -> String {
     format!("kubernetes.io/csi/{driver}^{handle}")
 }

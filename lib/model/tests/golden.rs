@@ -1,9 +1,11 @@
-//! Manifests and what becomes of them: the stored object or the refusal, as text a person can read.
+//! Golden tests of the write path: each manifest yields the stored object or an error.
 //!
-//! A file holds cases: `=== title`, then `--- manifest` (YAML to create) or `--- then` (YAML to update it with), each
-//! followed by `--- warned` (where the client is warned, a line each) and `--- stored` (the object as it would be
-//! stored) or `--- refused` (code, reason, one fault a line). What follows a definition may be of its kind.
-//! `UPDATE_GOLDEN=1 cargo test -p trireme-model --test golden` writes what is; read the diff.
+//! A golden file holds cases. Each starts with `=== title`, followed by `--- manifest` (YAML to create) or `--- then`
+//! (YAML to update with). After each of these come `--- warned` (one warning per line, if any) and either `--- stored`
+//! (the stored object) or `--- refused` (code, reason, and one error per line). Manifests after a CRD may be of its
+//! kind.
+//!
+//! To regenerate the files, run `UPDATE_GOLDEN=1 cargo test -p trireme-model --test golden` and review the diff.
 
 use std::sync::Arc;
 
@@ -13,7 +15,7 @@ use trireme_model::schema::FieldValidation;
 use trireme_model::status::Status;
 use trireme_model::{Value, defaults, meta, schema, strategy, validate};
 
-/// The object as the API would store it, and the warnings.
+/// Returns the object as the API server would store it, and the warnings.
 fn admit(
     table: &Kinds,
     manifest: &str,
@@ -32,7 +34,7 @@ fn admit(
     })?;
     let mut warnings =
         schema::check_parsed(kind, &mut object, duplicates, FieldValidation::Strict)?;
-    // Views of one storage are kept in one form.
+    // Kinds that share storage are converted to one version.
     let kind = &kind.working_version();
     object["apiVersion"] = kind.api_version().into();
     if kind.is_namespaced() && meta::namespace(&object).is_empty() {
@@ -72,7 +74,7 @@ fn format_error(status: &Status) -> String {
     text
 }
 
-/// Title, and blocks of (heading, text).
+/// Splits a golden file into cases, each with a title and its (heading, text) blocks.
 fn cases(text: &str) -> Vec<(String, Vec<(String, String)>)> {
     let mut cases: Vec<(String, Vec<(String, String)>)> = Vec::new();
     for line in text.lines() {
@@ -118,7 +120,7 @@ fn run(text: &str) -> String {
                     out.push_str(
                         &serde_yaml_ng::to_string(&object).expect("the object serializes as YAML"),
                     );
-                    // A stored object filled with defaults and stored again is the same.
+                    // Defaulting a stored object again must not change it.
                     let kind = table
                         .find_kind(meta::api_version(&object), meta::kind(&object))
                         .expect("the kind is registered");
@@ -128,7 +130,7 @@ fn run(text: &str) -> String {
                         .expect("the stored object passes the schema check");
                     assert_eq!(again, object, "{title}: defaults are not idempotent");
                     if kind == kinds::CUSTOM_RESOURCE_DEFINITION {
-                        // One that nobody has judged yet is served.
+                        // A CRD without a status is served.
                         meta::map_mut(&mut again).remove("status");
                         let definition = ParsedCrd::read(&again).expect("a valid CRD");
                         table =

@@ -1,4 +1,4 @@
-//! Stored objects of Istio's kinds, read as their types and written again, say the same.
+//! Tests that stored Istio objects round-trip through their typed structs without loss.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -8,7 +8,7 @@ use trireme_model::istio::{
 };
 use trireme_model::{Value, schema};
 
-/// The stored objects of the golden files.
+/// Returns the stored objects from the Istio golden files.
 fn stored() -> Vec<Value> {
     let mut objects = Vec::new();
     for text in [
@@ -36,7 +36,7 @@ fn assert_round_trip<S: Default + DeserializeOwned + Serialize + PartialEq + std
     assert_fields_kept(&object["spec"], &written["spec"], "spec");
 }
 
-/// Every field is there again, except where it says what its absence says; durations may be spelt otherwise.
+/// Asserts that every field survives, except those with a default value. Durations may be formatted differently.
 fn assert_fields_kept(before: &Value, after: &Value, path: &str) {
     match (before, after) {
         (Value::Object(before), Value::Object(after)) => {
@@ -46,7 +46,7 @@ fn assert_fields_kept(before: &Value, after: &Value, path: &str) {
                     Value::Bool(flag) => !flag,
                     Value::Number(number) => number.as_f64() == Some(0.0),
                     Value::String(text) => {
-                        // The first of each enumeration is what absence means.
+                        // The first value of each enum is its default.
                         text.is_empty()
                             || ["NONE", "V1", "DISABLE", "PASSTHROUGH", "MESH_EXTERNAL"]
                                 .contains(&text.as_str())

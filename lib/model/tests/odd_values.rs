@@ -1,5 +1,5 @@
-//! Every function takes every value: each field of real manifests, replaced by each kind of odd value, goes through
-//! the whole path of a write, checked and unchecked, without a panic.
+//! Robustness test: replaces each field of the golden manifests with a range of unexpected values, and checks that the
+//! write path does not panic, with or without the schema check.
 
 use serde_json::json;
 use trireme_model::schema::FieldValidation;
@@ -18,7 +18,7 @@ fn manifests() -> Vec<Value> {
             let block = block.split("\n=== ").next().unwrap_or(block);
             let (object, _) = schema::parse_yaml(block.as_bytes()).expect("a stored object");
             let (version, kind) = (meta::api_version(&object), meta::kind(&object));
-            // Those of a definition's kind are not known here.
+            // Skip custom resources, whose kinds are not built in.
             if kinds::Kinds::built_in().find_kind(version, kind).is_some() {
                 manifests.push(object);
             }
@@ -27,7 +27,7 @@ fn manifests() -> Vec<Value> {
     manifests
 }
 
-/// Every place in the value, as JSON pointers.
+/// Collects a JSON pointer to every node of the value.
 fn pointers(value: &Value, pointer: &str, found: &mut Vec<String>) {
     found.push(pointer.to_owned());
     match value {
@@ -134,13 +134,13 @@ fn stored_objects_survive_protobuf() {
             .cloned()
             .expect("a kind");
         if kind.is_custom() {
-            // Custom resources have no such form.
+            // Custom resources have no protobuf encoding.
             assert!(protobuf::encode(&object).is_err());
             continue;
         }
         let bytes = protobuf::encode(&object).expect("encodes");
         let mut decoded = protobuf::decode(&bytes).expect("decodes");
-        // Empty strings are absent in protobuf; the defaults that are empty come back.
+        // Protobuf omits empty strings, so apply defaults to restore those that default to empty.
         defaults::apply(&kind, &mut decoded);
         assert_eq!(decoded, object);
     }

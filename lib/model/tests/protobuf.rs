@@ -1,4 +1,4 @@
-//! Our protobuf against crate k8s-pb's structs, which are generated from Kubernetes' own .proto files.
+//! Tests the protobuf codec against the k8s-pb crate, which is generated from Kubernetes' `.proto` files.
 
 use std::collections::BTreeMap;
 

@@ -1,18 +1,19 @@
-//! Estimates what a regular expression costs to compile, in one pass over its text.
+//! Estimates the cost of compiling a regular expression, in one pass over the pattern.
 //!
 //! The `regex` crate limits the size of the compiled program, but only after it has built and case-folded every
-//! character class, and it knows nothing of the other patterns in the same object. One unit is the cost of one NFA state.
+//! character class, and it does not account for the other patterns in the same object. One unit is the cost of one NFA
+//! state.
 
 /// Fixed cost of building a matcher.
 const BASE: u64 = 200;
-/// States of `.` or of a class with non-ASCII members, which are matched as UTF-8 sequences.
+/// Number of NFA states for `.` or for a class with non-ASCII members, which are matched as UTF-8 sequences.
 const WIDE_STATES: u64 = 16;
-/// States of a Unicode class such as `\pL`.
+/// Number of NFA states for a Unicode class such as `\pL`.
 const UNICODE_CLASS_STATES: u64 = 1_000;
-/// Case folding visits every code point of a class; this many cost one unit.
+/// Number of case-folded code points that cost one unit. Case folding visits every code point of a class.
 const FOLDED_PER_UNIT: u64 = 50;
 const FOLD_ALL: u64 = char::MAX as u64 / FOLDED_PER_UNIT;
-/// About where compilation stops at the limit on a program's size.
+/// Approximate number of NFA states at which compilation reaches the program size limit.
 const MAX_STATES: u64 = 50_000;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -23,7 +24,7 @@ pub struct Cost {
     pub classes: u64,
 }
 
-/// States of a group so far, and of its last element, which a repetition multiplies.
+/// State counts of a group so far, and of its last element, which a repetition multiplies.
 #[derive(Default)]
 struct Group {
     states: u64,
@@ -44,17 +45,17 @@ impl Group {
 }
 
 impl Cost {
-    /// Estimates any text; it need not be a valid pattern.
+    /// Estimates the cost of `pattern`, which need not be valid.
     pub fn of(pattern: &str) -> Cost {
         let mut classes = 0;
         let (mut group, mut outer) = (Group::default(), Vec::new());
-        // States of the bracketed class that is being read.
+        // State count of the bracketed class that is being parsed, if any.
         let mut class: Option<u64> = None;
         let mut folds = false;
         let mut characters = pattern.chars();
         while let Some(character) = characters.next() {
             let rest = characters.as_str();
-            // Its states, and the highest code point that it can stand for in a class.
+            // The state count of this element, and the highest code point that it can match inside a class.
             let (states, highest) = match (character, class) {
                 ('\\', _) => match characters.next() {
                     Some('p' | 'P') => {
@@ -75,7 +76,7 @@ impl Cost {
                 ('[', None) => {
                     let negated = rest.strip_prefix('^');
                     let members = negated.unwrap_or(rest);
-                    // A closing bracket that comes first is a member.
+                    // A `]` at the start of a class is a literal.
                     characters = members.strip_prefix(']').unwrap_or(members).chars();
                     class = Some(if negated.is_some() { WIDE_STATES } else { 1 });
                     continue;
@@ -115,7 +116,7 @@ impl Cost {
                     }
                     None => (1, 0),
                 },
-                // The element stays the target of a following repetition.
+                // The previous element remains the target of any following repetition.
                 ('*' | '+' | '?', None) => continue,
                 ('.', None) => (WIDE_STATES, 0),
                 (other, _) => (other.len_utf8() as u64, u32::from(other)),

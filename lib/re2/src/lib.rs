@@ -1,7 +1,8 @@
-//! Regular expressions as Go and RE2 understand them, which is what users of Kubernetes and of Envoy write.
+//! Regular expressions with Go and RE2 syntax, as used in Kubernetes and Envoy configuration.
 //!
-//! The crate `regex` reads nearly the same language. What differs is put into its words: the classes `\d`, `\s` and `\w`
-//! mean ASCII only, a brace that counts nothing is a plain letter, and so is a bracket within a class.
+//! Patterns are translated for the `regex` crate, whose syntax is almost the same. The differences are that in RE2,
+//! `\d`, `\s` and `\w` match ASCII only, a brace that does not start a repetition is a literal, and so is `[` inside a
+//! class.
 
 #![forbid(unsafe_code)]
 
@@ -11,17 +12,18 @@ use regex::{Regex, RegexBuilder};
 
 pub use cost::Cost;
 
-/// Longest pattern. A longer one rarely compiles within [`SIZE_MAX`], but would be parsed first.
+/// Maximum length of a pattern. A longer one rarely compiles within [`MAX_COMPILED_BYTES`], and would have to be parsed
+/// first.
 pub const MAX_PATTERN_BYTES: usize = 64 * 1024;
 
 /// Limit on [`Cost::classes`]: 500 Unicode classes, or 20 that are case-folded over all of Unicode.
 pub const MAX_CLASS_COST: u64 = 500_000;
 
-/// Most bytes that one compiled expression may take. Definitions of 1000 kinds have thousands of them.
+/// Maximum size of one compiled regular expression. A cluster with 1,000 CRDs has thousands of them.
 const MAX_COMPILED_BYTES: usize = 1024 * 1024;
 
-/// Most bytes of one that proxies match requests by: a table of a thousand routes stays within tens of megabytes. Who
-/// admits objects for proxies goes by the same limit.
+/// Maximum compiled size of a regular expression in the proxy, which keeps a table of 1,000 routes within tens of
+/// megabytes. Validation of mesh resources applies the same limit.
 pub const MAX_PROXY_COMPILED_BYTES: usize = 256 * 1024;
 
 /// The reason that a pattern does not compile.
@@ -38,19 +40,19 @@ pub enum Error {
     Invalid { pattern: String, reason: String },
 }
 
-/// Compiles a pattern. The error is one line.
+/// Compiles a pattern. The error message is a single line.
 pub fn compile(pattern: &str) -> Result<Regex, Error> {
     compile_with_limit(pattern, MAX_COMPILED_BYTES)
 }
 
-/// The pattern for the whole of a text, as a proxy has it.
+/// Compiles a pattern that must match the entire input, with the proxy's size limit.
 pub fn compile_full_match(pattern: &str) -> Result<Regex, Error> {
-    // What is wrong is told of the pattern as it was written.
+    // Compile the unanchored pattern first, so that errors quote it as the user wrote it.
     compile_with_limit(pattern, MAX_PROXY_COMPILED_BYTES)?;
     compile_with_limit(&format!(r"\A(?:{pattern})\z"), MAX_PROXY_COMPILED_BYTES)
 }
 
-/// The same, with at most so many bytes when compiled.
+/// Compiles a pattern with a limit on the compiled size in bytes.
 pub fn compile_with_limit(pattern: &str, size_limit: usize) -> Result<Regex, Error> {
     if pattern.len() > MAX_PATTERN_BYTES {
         return Err(Error::TooLong {
@@ -86,7 +88,7 @@ fn translate(pattern: &str) -> String {
             '\\' => {
                 let escaped = rest[1..].chars().next();
                 let taken = 1 + escaped.map_or(0, char::len_utf8);
-                // A class by its name: `\p{Greek}`.
+                // A named Unicode class such as `\p{Greek}`.
                 let named = matches!(escaped, Some('p' | 'P')) && rest[taken..].starts_with('{');
                 let taken = match named {
                     true => rest.find('}').map_or(rest.len(), |end| end + 1),
@@ -100,7 +102,7 @@ fn translate(pattern: &str) -> String {
                 continue;
             }
             '[' if class && rest.starts_with("[:") => {
-                // A class by its name: `[:alpha:]`.
+                // A POSIX class such as `[:alpha:]`.
                 let end = length + posix_class(&rest[1..]).map_or(0, str::len);
                 out.push_str(&rest[..end]);
                 rest = &rest[end..];
@@ -110,7 +112,7 @@ fn translate(pattern: &str) -> String {
             '[' => {
                 class = true;
                 out.push('[');
-                // A closing bracket that comes first is a plain letter.
+                // A `]` at the start of a class is a literal.
                 let first = rest[1..].strip_prefix('^');
                 out.push_str(if first.is_some() { "^" } else { "" });
                 let inner = first.unwrap_or(&rest[1..]);
@@ -139,7 +141,7 @@ fn translate(pattern: &str) -> String {
     out
 }
 
-/// What a class stands for, in a class or alone.
+/// Returns the ASCII-only equivalent of an escape such as `\d`, for use inside or outside a bracketed class.
 fn ascii_class(ch: char, in_class: bool) -> Option<&'static str> {
     Some(match (ch, in_class) {
         ('d', false) => "[0-9]",

@@ -20,12 +20,12 @@ use serde::de::{DeserializeOwned, Error as _};
 
 use libyaml::{Event, EventKind, Parser};
 
-/// Deepest nesting of mappings and sequences, through aliases too. It is `serde_json`'s limit, so that whatever is
-/// accepted as YAML can be read back as JSON.
+/// Maximum nesting depth of mappings and sequences, including through aliases. It equals the limit of `serde_json`, so
+/// that any accepted YAML can be parsed again as JSON.
 pub const MAX_DEPTH: usize = 127;
 
-/// Most bytes that aliases may add, measured approximately as JSON: more than the largest stored object. A larger
-/// input may add as much as its own length.
+/// Maximum number of bytes that alias expansion may add, measured approximately as JSON. It exceeds the size of the
+/// largest stored object. A larger input may add as much as its own length.
 pub const MAX_ALIAS_BYTES: usize = 2 * 1024 * 1024;
 
 /// Limit on the sum of the nesting depths of all nodes, because libyaml's cost for a token grows with its depth. A CRD of
@@ -33,13 +33,13 @@ pub const MAX_ALIAS_BYTES: usize = 2 * 1024 * 1024;
 pub const MAX_TOTAL_DEPTH: usize = 8_000_000;
 const MAX_TOTAL_DEPTH_PER_BYTE: usize = 8;
 
-/// Most `%TAG` directives: libyaml compares each with all earlier ones. Manifests have none.
+/// Maximum number of `%TAG` directives. libyaml compares each with all earlier ones, and manifests do not use any.
 pub const MAX_TAG_DIRECTIVES: usize = 64;
 
-/// Longest tag: a `%TAG` prefix is copied into every node that uses it.
+/// Maximum length of a tag. A `%TAG` prefix is copied into every node that uses it.
 pub const MAX_TAG_BYTES: usize = 256;
 
-/// What a node adds to JSON besides its text: quotes or brackets, and a separator.
+/// JSON bytes per node in addition to its content: quotes or brackets, and a separator.
 const NODE_OVERHEAD_BYTES: usize = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -150,7 +150,7 @@ struct Size {
     height: usize,
 }
 
-/// What the events so far have used of the limits.
+/// Tracks how much of each limit the parser events so far have used.
 #[derive(Default)]
 struct Usage {
     input_bytes: usize,

@@ -11,7 +11,7 @@ pub struct Event {
     pub anchor: Option<Vec<u8>>,
     /// Length of the node's tag after `%TAG` expansion.
     pub tag_bytes: usize,
-    /// Starts at 1.
+    /// Line number, starting at 1.
     pub line: u64,
 }
 

@@ -33,10 +33,10 @@ use trireme_image::{ImageStore, Registries};
 use trireme_network::dns::{self, Snapshot};
 use trireme_network::{Address, PodNetwork, PodNetworkConfig};
 
-/// Containers started at once: each is a few tens of milliseconds of CPU in fork, mounts and
-/// cgroups; more at once only makes all of them slower.
+/// Concurrent container starts per CPU. A start uses a few tens of milliseconds of CPU for fork, mounts and cgroups, so
+/// higher concurrency only slows all of them down.
 const STARTS_PER_CPU: usize = 4;
-/// How long tasks get to end when the agent does.
+/// Time that tasks get to finish when the agent shuts down.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 fn registries(config: &AgentConfig) -> Result<Registries, AgentError> {
@@ -46,8 +46,7 @@ fn registries(config: &AgentConfig) -> Result<Registries, AgentError> {
     }
 }
 
-/// Takes the images out of the configuration: the store has them from here on, the agent's memory
-/// does not.
+/// Moves the built-in images from the configuration into the image store, which frees their memory.
 async fn import_builtin(config: &mut AgentConfig, images: &ImageStore) -> Result<(), AgentError> {
     for image in std::mem::take(&mut config.builtin_images) {
         let parsed =
@@ -81,7 +80,7 @@ async fn start_dns(
         .map_err(|error| AgentError::io("starting cluster DNS", std::io::Error::other(error)))
 }
 
-/// Runs an agent until `shutdown`; containers go on running afterwards.
+/// Runs the agent until `shutdown` is cancelled. Containers keep running afterwards.
 pub(crate) async fn run(
     mut config: AgentConfig,
     shutdown: CancellationToken,
@@ -98,7 +97,7 @@ pub(crate) async fn run(
     }
     std::fs::create_dir_all(&config.data)
         .map_err(|error| AgentError::io(format!("creating {}", config.data.display()), error))?;
-    // The kernel lists mounts by their real paths.
+    // Resolve symlinks, because the kernel lists mounts by their canonical paths.
     config.data = std::fs::canonicalize(&config.data)
         .map_err(|error| AgentError::io(format!("resolving {}", config.data.display()), error))?;
     if let Err(error) = trireme_container::share(&config.data) {

@@ -1,4 +1,4 @@
-//! What an agent is told at its start.
+//! Node agent configuration.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -13,10 +13,10 @@ use trireme_model::cidr::IpRange;
 use trireme_network::Cidr;
 use trireme_node_lifecycle::eviction::Thresholds;
 
-/// An image that comes with the binary, so that it needs no registry.
+/// An image that is embedded in the binary and needs no registry.
 #[derive(Clone, Debug)]
 pub struct BuiltinImage {
-    /// Its name as a pod would write it, for instance `trireme.local/hello:latest`.
+    /// Image reference as used in a pod spec, for example `trireme.local/hello:latest`.
     pub reference: String,
     /// The OCI image configuration, JSON.
     pub config: Vec<u8>,
@@ -24,78 +24,78 @@ pub struct BuiltinImage {
     pub layer: Vec<u8>,
 }
 
-/// Everything an agent needs to know; see `run`.
+/// Configuration of the node agent; see `run`.
 #[derive(Clone, Debug)]
 pub struct AgentConfig {
     /// The node's name; the client certificate must be for `system:node:<name>`.
     pub name: String,
-    /// The agent's directory: pods, images, runtime state.
+    /// Data directory for pods, images and runtime state.
     pub data: PathBuf,
     /// The configured API addresses, `host:port`.
     pub servers: Vec<String>,
     /// The addresses known at start-up. The agent publishes every change of the members here.
     pub known_servers: watch::Sender<KnownServers>,
-    /// The cluster's authorities: those of the API servers and of clients of port 10250.
+    /// The cluster's CA bundle, used to verify API servers and clients of port 10250.
     pub trust: Arc<TrustStore>,
-    /// Hears when the agent works.
+    /// Notified once the agent has started.
     pub ready: Arc<Notify>,
-    /// What it shows to servers and serves with: `CN=system:node:<name>, O=system:nodes`.
+    /// The node's client and serving certificate: `CN=system:node:<name>, O=system:nodes`.
     pub identity: Arc<ReloadableCertificate>,
-    /// Where the agent's HTTPS server listens, usually `0.0.0.0:10250`.
+    /// Listen address of the kubelet API (HTTPS), usually `0.0.0.0:10250`.
     pub listen: SocketAddr,
-    /// The address that other nodes reach this one by, of the cluster's first family.
+    /// The node's InternalIP in the cluster's primary IP family. Other nodes connect to it.
     pub internal_ip: IpAddr,
-    /// And the one of the other family beside it, if it has one.
+    /// The node's address in the secondary IP family, if it has one.
     pub second_ip: Option<IpAddr>,
-    /// The directory of static pods' manifests.
+    /// Directory of static pod manifests.
     pub manifests: PathBuf,
     /// `registries.yaml` in k3s's format.
     pub registries: Option<PathBuf>,
-    /// Which resolvers the node's DNS server asks about names outside the cluster, and what pods with
-    /// `dnsPolicy: Default` get: usually `/etc/resolv.conf`.
+    /// Resolver configuration, usually `/etc/resolv.conf`. It supplies the upstream servers of the node's DNS server
+    /// and the configuration of pods with `dnsPolicy: Default`.
     pub resolv_conf: PathBuf,
-    /// Where the node's DNS server listens, and pods' `resolv.conf` points.
+    /// Listen address of the node's DNS server, used as the nameserver in each pod's `resolv.conf`.
     pub cluster_dns: IpAddr,
-    /// `cluster.local`.
+    /// Cluster DNS domain, usually `cluster.local`.
     pub cluster_domain: String,
-    /// Addresses of services, for instance `10.43.0.0/16`; where IPv6 comes first, one of IPv4 may follow after a comma.
+    /// Service CIDR, for example `10.43.0.0/16`. An IPv6 CIDR may be followed by a comma and an IPv4 CIDR.
     pub service_cidr: String,
-    /// Addresses of all pods, likewise.
+    /// CIDR of all pods in the cluster, in the same format as `service_cidr`.
     pub cluster_cidr: String,
     /// Labels that the node registers with.
     pub labels: BTreeMap<String, String>,
     /// Taints that the node registers with, `key=value:Effect`.
     pub taints: Vec<String>,
-    /// The program that runs containers: this binary where nothing else is said.
+    /// Path of the container shim. Defaults to this binary.
     pub shim_binary: PathBuf,
-    /// Arguments of that program before the shim's own: `["shim"]` for this binary.
+    /// Arguments that precede the shim's own: `["shim"]` for this binary.
     pub shim_args: Vec<String>,
     /// Parent of every cgroup of this node, absolute: `/trireme/<name>`.
     pub cgroup_root: String,
-    /// Images that come with the binary.
+    /// Images embedded in the binary.
     pub builtin_images: Vec<BuiltinImage>,
-    /// Settings of the kernel that pods may change beside the safe ones; `*` at the end stands for anything.
+    /// Sysctls that pods may set in addition to the safe ones. A trailing `*` is a wildcard.
     pub allowed_unsafe_sysctls: Vec<String>,
-    /// The most pods that the node takes.
+    /// Maximum number of pods on the node.
     pub max_pods: u32,
-    /// When pods have to go.
+    /// Thresholds for node-pressure eviction.
     pub eviction: Thresholds,
-    /// How often that is looked at: as by the kubelet's housekeeping.
+    /// Interval between eviction checks, like the kubelet's housekeeping interval.
     pub eviction_period: Duration,
-    /// The most processes and threads of a pod; where `None`, half of what the machine can have.
+    /// PID limit per pod. `None` means half of the host's limit.
     pub pod_max_pids: Option<u64>,
     /// The binary's version and commit in SemVer form, for the node's `kubeletVersion`.
     pub version: String,
 }
 
 impl AgentConfig {
-    /// The cluster's ranges of IPv4, of pods and of services; none where it has IPv6 alone.
+    /// Returns the cluster's IPv4 pod CIDR and Service CIDR, or `None` in an IPv6-only cluster.
     pub(crate) fn ipv4_cidrs(&self) -> Option<(Cidr, Cidr)> {
         let of = |all: &str| all.split(',').find_map(|range| range.parse().ok());
         of(&self.cluster_cidr).zip(of(&self.service_cidr))
     }
 
-    /// Says why the node cannot work with these ranges at its address.
+    /// Checks that the primary CIDRs are valid and in the same IP family as the node's internal address.
     pub(crate) fn check_cidrs(&self) -> Result<(), String> {
         let address = self.internal_ip;
         for (name, all) in [
@@ -114,7 +114,7 @@ impl AgentConfig {
         Ok(())
     }
 
-    /// The usual ports, ranges and limits, with the rest empty for the caller to fill in.
+    /// Returns a configuration with the default ports, CIDRs and limits. The caller fills in the remaining fields.
     pub fn new(
         name: &str,
         data: impl Into<PathBuf>,

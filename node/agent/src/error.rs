@@ -1,28 +1,28 @@
-//! What ends the agent.
+//! Fatal errors of the node agent.
 
-/// A failure that the agent cannot work around.
+/// An error that stops the agent.
 #[derive(Debug, thiserror::Error)]
 pub enum AgentError {
-    /// The configuration cannot work.
+    /// The configuration is invalid.
     #[error("node {name}: {detail}")]
     Config {
         /// The node's name.
         name: String,
-        /// What is wrong, and what would be right.
+        /// The problem and how to fix it.
         detail: String,
     },
-    /// The agent's directory or sockets cannot be set up.
+    /// Setting up the agent's directories or sockets failed.
     #[error("{operation}: {source}")]
     Io {
-        /// What was tried.
+        /// The operation that failed.
         operation: String,
-        /// Why it failed.
+        /// The underlying I/O error.
         source: std::io::Error,
     },
-    /// Certificates or keys cannot be used.
+    /// A certificate or key is unusable.
     #[error("TLS: {0}")]
     Tls(String),
-    /// The API client cannot be made.
+    /// Creating the API client failed.
     #[error(transparent)]
     Client(#[from] trireme_client::Error),
     /// The container runtime cannot be opened.
@@ -31,7 +31,7 @@ pub enum AgentError {
     /// The image store cannot be opened.
     #[error(transparent)]
     Image(#[from] trireme_image::ImageError),
-    /// Pods' networks cannot be made.
+    /// Setting up pod networking failed.
     #[error(transparent)]
     Network(#[from] trireme_network::NetworkError),
 }

@@ -1,16 +1,16 @@
-//! The node agent: runs the pods that the API binds to this node.
+//! The node agent, Trireme's kubelet and kube-proxy: runs the pods that are bound to this node.
 //!
-//! **In:** the API's pods, services, network policies, nodes, ConfigMaps and Secrets through `trireme-client`;
-//! decisions from `trireme-node-lifecycle`. **Out:** containers (`trireme-container`), images
-//! (`trireme-image`), networks with their rules (`trireme-network`), the pods' statuses and
-//! events, the Node object and its lease, and an HTTPS server for logs, exec, port-forward and what is used. Device plugins
-//! register at a socket in the node's own kubelet directory; drivers of storage and of claimed devices are found there (`plugin_watcher`).
+//! **Inputs:** pods, Services, NetworkPolicies, nodes, ConfigMaps and Secrets, through `trireme-client`; decisions from
+//! `trireme-node-lifecycle`. **Outputs:** containers (`trireme-container`), images (`trireme-image`), networks and
+//! packet rules (`trireme-network`), pod statuses and events, the Node object and its Lease, and an HTTPS server for
+//! logs, exec, port-forward and metrics. Device plugins register on a socket in the node's kubelet directory, where CSI
+//! and DRA drivers are also discovered (`plugin_watcher`).
 //!
-//! **Shape.** [`run`] opens everything and starts one task for each concern (`agent`). `pod::dispatcher`
-//! follows the API and owns one `worker` for each pod; a worker decides, begins each action in a
-//! task of its own (`execute`), takes in what they report, and keeps the pod's state on disk
-//! (`host::checkpoint`). `status` writes to the API what the worker wants reported, and nothing waits for it
-//! but the deletion of the object. `network::loadbalancer` answers for the addresses of load balancers, on a thread of its own.
+//! **Structure.** [`run`] constructs the subsystems and starts a task for each (`agent`). `pod::dispatcher` watches the
+//! API server and owns one `worker` per pod. A worker computes the next actions, runs each in its own task (`execute`),
+//! processes their reports and checkpoints the pod's state (`host::checkpoint`). `status` writes pod statuses to the
+//! API server asynchronously; only the deletion of the Pod object waits for it. `network::loadbalancer` announces load
+//! balancer IPs on a dedicated thread.
 //!
 //! **Layers.** Each module imports only those listed before it. A subsystem receives the `NodeContext` and a handle for
 //! each other subsystem that it uses.
@@ -33,15 +33,16 @@
 //! - `agent`: construction and supervision
 //!
 //! **Invariants**
-//! - Containers outlive the agent: ending it stops no container, and the next one adopts them.
-//! - State is on disk before what it describes is begun; an exit is on disk before the runtime
-//!   forgets it.
-//! - Pods without an API object are removed only after a complete list from the API.
-//! - While the API is away, pods go on and restart; what cannot be known (a ConfigMap never seen)
-//!   is an error of that container, not of the node.
-//! - What a driver mounts or prepares for a pod is on disk before the driver is asked for it, and until it has taken it away.
+//! - Containers outlive the agent. Stopping the agent stops no container, and the next agent adopts them.
+//! - State is checkpointed before the action that it describes starts. An exit is checkpointed before the runtime
+//!   removes the container.
+//! - A pod without an API object is removed only after a complete list from the API server.
+//! - While the API server is unreachable, pods keep running and restarting. Missing data, such as a ConfigMap that was
+//!   never fetched, fails only the affected container.
+//! - A driver's mount or prepared claim is checkpointed before the driver is called, and stays checkpointed until the
+//!   driver has undone it.
 //!
-//! Deliberately not here: decisions (see `trireme-node-lifecycle`), the controllers of storage drivers.
+//! Out of scope: pod lifecycle decisions (see `trireme-node-lifecycle`) and the controller side of CSI.
 
 mod agent;
 mod config;
@@ -67,10 +68,10 @@ pub use images::builtin::proxy_image;
 use tokio_util::sync::CancellationToken;
 pub use trireme_node_lifecycle::sysctl;
 
-/// Runs the agent until `shutdown`; pods go on running afterwards.
+/// Runs the agent until `shutdown`. Pods keep running afterwards.
 ///
-/// Fails where the configuration cannot work or the node cannot be set up; an API that is away is
-/// waited for.
+/// Fails if the configuration is invalid or the node cannot be set up. If the API server is unreachable, the agent
+/// waits for it.
 pub async fn run(config: AgentConfig, shutdown: CancellationToken) -> Result<(), AgentError> {
     agent::run(config, shutdown).await
 }

@@ -1,4 +1,4 @@
-//! Calling a driver at its socket.
+//! gRPC client helpers for CSI and DRA drivers, including the kubelet plugin registration API.
 
 use std::fs::File;
 use std::os::fd::AsRawFd;
@@ -9,13 +9,14 @@ use tonic::{Response, Status};
 use trireme_proto::registration::registration_client::RegistrationClient;
 use trireme_proto::registration::{InfoRequest, PluginInfo, RegistrationStatus};
 
-/// How long a driver gets to say who it is.
+/// Timeout for calls that only query or register a driver.
 pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A socket, by way of its directory: its own path may be longer than an address holds.
+/// A channel to a Unix socket. It connects through the directory's file descriptor, because the real path may exceed
+/// the socket address limit.
 pub(crate) struct Socket {
     pub channel: Channel,
-    /// What the address names, as long as it is open.
+    /// Keeps the descriptor in the channel's address open.
     _directory: File,
 }
 
@@ -36,7 +37,7 @@ impl Socket {
     }
 }
 
-/// Waits for an answer. What goes wrong is told as the kubelet tells it.
+/// Awaits a gRPC call with a timeout. Errors are formatted as the kubelet formats them.
 pub(crate) async fn call_with_timeout<T>(
     call: &str,
     limit: Duration,
@@ -53,14 +54,14 @@ pub(crate) async fn call_with_timeout<T>(
     Err(format!("{call}: rpc error: code = {code} desc = {message}"))
 }
 
-/// Who listens at a socket of the registrations' directory.
+/// Calls `GetInfo` on a socket in the plugin registration directory.
 pub(super) async fn get_info(path: &Path) -> Result<PluginInfo, String> {
     let socket = Socket::at(path)?;
     let mut plugin = RegistrationClient::new(socket.channel.clone());
     call_with_timeout("GetInfo", QUERY_TIMEOUT, plugin.get_info(InfoRequest {})).await
 }
 
-/// Tells it whether the node took it.
+/// Calls `NotifyRegistrationStatus` to report whether registration succeeded.
 pub(super) async fn notify_registration_status(
     path: &Path,
     outcome: Result<(), &str>,

@@ -1,4 +1,4 @@
-//! Finding drivers of storage and of devices: each shows a socket in the node's directory of registrations while it lives.
+//! Plugin watcher: discovers CSI and DRA drivers by their sockets in `plugins_registry`.
 
 use crate::context::NodeContext;
 use crate::context::mailbox::PodMessage;
@@ -16,15 +16,15 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use trireme_node_lifecycle::Report;
 
-/// Directories that drivers' pods want to find, by the kubelet's names.
+/// Subdirectories of the kubelet directory that driver pods expect.
 const DIRECTORIES: [&str; 3] = ["plugins", "plugins_registry", "pods"];
-/// How often the directory is looked at. What a driver's pod took to start was longer.
+/// Poll interval for the registration directory, short compared with the start time of a driver pod.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How often a driver of devices is asked whether it lives: one that was killed leaves its socket behind.
+/// Interval for checking that a DRA driver is alive. A killed driver leaves its socket behind.
 const LIVENESS_INTERVAL: Duration = Duration::from_secs(10);
-/// Sockets that are looked at: more than a node has drivers.
+/// Limit on the number of sockets, far above the number of drivers on a node.
 const MAX_SOCKETS: usize = 100;
-/// Pauses before a driver that could not be taken is tried again; they double.
+/// Initial delay before retrying a failed registration. It doubles each time.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
 
@@ -36,7 +36,7 @@ pub(crate) struct PluginWatcher {
     pub dra: Arc<DraManager>,
 }
 
-/// One socket. Another one with the same path is another driver, or the same one after a restart.
+/// Identifies one socket file. A new socket at the same path belongs to another driver or to a restarted one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct SocketId {
     inode: u64,
@@ -45,10 +45,10 @@ struct SocketId {
 
 struct Plugin {
     socket_id: SocketId,
-    /// The driver that it turned out to be.
+    /// The driver's name, once it is registered.
     name: Option<DriverName>,
     in_flight: bool,
-    /// When it is to be asked again, and how long after that.
+    /// Time of the next query, if one is scheduled.
     next_query: Option<Instant>,
     backoff: Duration,
 }
@@ -68,13 +68,13 @@ impl std::fmt::Display for DriverName {
     }
 }
 
-/// A driver that was taken, with its name.
+/// A registered driver and its name.
 enum RegisteredDriver {
     Csi(String, csi::registration::ConnectedDriver),
     Dra(String, dra::Driver),
 }
 
-/// Makes the directories in which drivers and the node meet.
+/// Creates the directories that the node shares with drivers.
 pub(crate) fn prepare(node: &Path) -> std::io::Result<()> {
     let mut all = DIRECTORIES.iter();
     all.try_for_each(|name| std::fs::create_dir_all(node.join(name)))
@@ -82,7 +82,7 @@ pub(crate) fn prepare(node: &Path) -> std::io::Result<()> {
 
 type QueryResult = (PathBuf, SocketId, Result<RegisteredDriver, String>);
 
-/// Every socket in the directory and in those below; names with a dot are unfinished.
+/// Returns all sockets in a directory tree. Names that start with a dot are skipped as incomplete.
 fn sockets(directory: &Path) -> BTreeMap<PathBuf, SocketId> {
     let mut found = BTreeMap::new();
     let mut left = vec![directory.to_owned()];
@@ -109,14 +109,14 @@ fn sockets(directory: &Path) -> BTreeMap<PathBuf, SocketId> {
     found
 }
 
-/// Asks whoever listens at a socket who it is, and tells it whether the node takes it.
+/// Registers the driver at a socket and notifies it of the result.
 async fn register(watcher: &PluginWatcher, socket: &Path) -> Result<RegisteredDriver, String> {
     let registered = query_driver(watcher, socket).await;
     let outcome = match &registered {
         Ok(_) => Ok(()),
         Err(error) => Err(error.as_str()),
     };
-    // One that does not want to know is taken all the same.
+    // The driver stays registered even if the notification fails.
     if let Err(error) = plugin_client::notify_registration_status(socket, outcome).await {
         tracing::debug!(socket = %socket.display(), error, "failed to notify a driver of its registration status");
     }
@@ -147,10 +147,10 @@ async fn query_driver(watcher: &PluginWatcher, socket: &Path) -> Result<Register
     }
 }
 
-/// Pods that waited for a driver need not wait for their next turn.
+/// Wakes the pod workers, so that pods waiting for a driver retry immediately.
 async fn wake_pods(watcher: &PluginWatcher) {
     for handle in watcher.pods.all() {
-        // An error means that the pod's worker has ended.
+        // Sending fails only if the pod worker has exited.
         let _ = handle
             .mailbox
             .send(PodMessage::report(Report::TryAgain))
@@ -165,7 +165,7 @@ struct Plugins {
 }
 
 impl Plugins {
-    /// Forgets drivers whose sockets are gone or replaced; answers which sockets are to be asked.
+    /// Deregisters the drivers whose sockets were removed or replaced. Returns the sockets that are due for a query.
     fn scan(
         &mut self,
         watcher: &PluginWatcher,
@@ -202,7 +202,7 @@ impl Plugins {
         due
     }
 
-    /// Takes in what became of one; true if a driver is new.
+    /// Applies the result of a query. Returns true if a new driver was registered.
     fn apply_result(
         &mut self,
         watcher: &PluginWatcher,
@@ -254,7 +254,7 @@ impl Plugins {
     }
 }
 
-/// Finds drivers and tells the cluster of them, until `shutdown`.
+/// Discovers drivers and publishes them to the API server until `shutdown`.
 pub(crate) async fn run(watcher: Arc<PluginWatcher>, shutdown: CancellationToken) {
     let directory = watcher.context.config.data.join("plugins_registry");
     let mut plugins = Plugins::default();

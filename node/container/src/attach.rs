@@ -1,7 +1,6 @@
-//! Joining a running container's standard streams: the agent's side, and the
-//! frames both sides speak over the shim's unix socket.
+//! Container attach: the agent-side client, and the framing used on the shim's Unix socket.
 //!
-//! A frame is one byte of kind, four bytes of big-endian length, and the data.
+//! A frame consists of a one-byte type, a four-byte big-endian length, and the payload.
 
 use std::os::fd::AsRawFd;
 use std::path::Path;
@@ -21,15 +20,15 @@ pub(crate) const FRAME_STDOUT: u8 = 1;
 pub(crate) const FRAME_STDERR: u8 = 2;
 /// The client closes stdin.
 pub(crate) const FRAME_STDIN_CLOSE: u8 = 3;
-/// Columns and rows, two big-endian bytes each.
+/// Terminal resize. The payload is the columns and rows, each a big-endian `u16`.
 pub(crate) const FRAME_RESIZE: u8 = 4;
 pub(crate) const FRAME_HEADER_BYTES: usize = 5;
-/// Longest data of one frame: one read of the shim's.
+/// Maximum frame payload, equal to the size of one read in the shim.
 pub(crate) const FRAME_MAX_BYTES: usize = 64 * 1024;
 
-/// Data in flight to a reader of this process before the socket is left full.
+/// Bytes buffered per stream before backpressure is applied to the socket.
 const STREAM_BUFFER_BYTES: usize = 64 * 1024;
-/// Sizes waiting for the socket; the last one counts, so few are enough.
+/// Capacity of the resize queue. It can be small because only the latest size matters.
 const RESIZE_QUEUE: usize = 4;
 
 pub(crate) fn frame(kind: u8, data: &[u8]) -> Vec<u8> {
@@ -40,22 +39,21 @@ pub(crate) fn frame(kind: u8, data: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// A client of a container's streams. Dropping it detaches.
+/// A client attached to a container's standard streams. Dropping the handle detaches.
 pub struct AttachHandle {
-    /// `None` where the container has no stdin. Shutting it down (or dropping
-    /// it) tells the shim, which closes the container's stdin under
-    /// `stdinOnce`; otherwise, and under a terminal, it detaches.
+    /// `None` if the container has no stdin. With `stdinOnce` and no TTY, shutting down or dropping the writer makes
+    /// the shim close the container's stdin. Otherwise it detaches the client.
     pub stdin: Option<Writer>,
     pub stdout: Option<Reader>,
-    /// `None` under a terminal.
+    /// `None` if the container has a TTY.
     pub stderr: Option<Reader>,
     pub terminal: Option<Terminal>,
-    /// Of output, and of input.
+    /// The tasks that copy output and input, in that order.
     pumps: [JoinHandle<()>; 2],
 }
 
 impl AttachHandle {
-    /// Waits until no more output comes: the container has ended, or this client is detached.
+    /// Waits until output ends because the container exited or this client was detached.
     pub async fn ended(mut self) {
         let _ = (&mut self.pumps[0]).await;
     }
@@ -69,7 +67,7 @@ impl Drop for AttachHandle {
     }
 }
 
-/// Connects to a unix socket whose path may be longer than an address holds.
+/// Connects to the shim's attach socket, whose path may exceed the `sockaddr_un` length limit.
 pub(crate) async fn connect(directory: &Path) -> Result<UnixStream, ContainerError> {
     let path = directory.join(ATTACH_SOCKET);
     let handle =
@@ -124,7 +122,7 @@ async fn pump_output(
         if socket.read_exact(&mut data).await.is_err() {
             return;
         }
-        // A reader that has gone loses its data, not the other stream's.
+        // If one stream's reader was dropped, discard its data and keep serving the other stream.
         let _ = match header[0] {
             FRAME_STDOUT => stdout.write_all(&data).await,
             FRAME_STDERR => stderr.write_all(&data).await,
@@ -162,7 +160,7 @@ async fn pump_input(
             },
             count = input => match count {
                 Ok(count) if count > 0 => frame(FRAME_STDIN, &buffer[..count]),
-                // The container's input stays open, so nothing else would end this.
+                // Detach on EOF. The container's stdin stays open, so nothing else would end the session.
                 _ if !closes_stdin => return,
                 _ => {
                     stdin = None;
@@ -174,7 +172,6 @@ async fn pump_input(
             return;
         }
     }
-    // The shim takes a closed connection for a client that has detached, so
-    // the socket stays open as long as the handle does.
+    // The shim treats a closed connection as a detach, so keep the socket open for the lifetime of the handle.
     std::future::pending::<()>().await;
 }

@@ -1,4 +1,4 @@
-//! The OCI bundle libcontainer reads: our specification in its words.
+//! OCI runtime bundle: translates a `ContainerSpec` into the `config.json` that libcontainer reads.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -16,7 +16,7 @@ use crate::spec::{
     capability_names, capability_number,
 };
 
-/// What container engines give a program whose image sets none.
+/// The `PATH` that container runtimes use if the image sets none.
 const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 const MASKED_PATHS: &[&str] = &[
@@ -42,8 +42,9 @@ const READONLY_PATHS: &[&str] = &[
     "/proc/sysrq-trigger",
 ];
 
-/// Whether a volume at `/dev` has its devices already, as the host's own has. libcontainer would make them once more, and
-/// fail: it works above the volume, and what it made there is taken away before the program starts.
+/// Returns true if a volume mounted at `/dev`, such as the host's `/dev`, already contains device nodes. libcontainer
+/// would fail to create them again, so it creates them in a temporary mount over the volume, which is unmounted before
+/// the entrypoint starts.
 pub(crate) fn dev_volume_has_nodes(spec: &ContainerSpec, binds: &[Option<PathBuf>]) -> bool {
     let mut volumes = spec.mounts.iter().zip(binds);
     volumes.any(|(mount, bind)| {
@@ -52,8 +53,7 @@ pub(crate) fn dev_volume_has_nodes(spec: &ContainerSpec, binds: &[Option<PathBuf
     })
 }
 
-/// `config.json`. `binds` are the sources of the bind mounts of `spec.mounts`,
-/// in order, with sub-paths resolved.
+/// Builds `config.json`. `binds` holds the bind mount source for each entry of `spec.mounts`, with `subPath` resolved.
 pub(crate) fn config(
     spec: &ContainerSpec,
     rootfs: &Path,
@@ -68,8 +68,8 @@ pub(crate) fn config(
     let standard = standard_mounts(spec.privileged).into_iter();
     let (cover, mut mounts): (Vec<Value>, Vec<Value>) = standard.partition(is_cover);
     mounts.extend(cgroup_v1_mounts(spec));
-    // Who is root in a user namespace makes no devices: libcontainer shows the host's in their place, under their own names.
-    // Outside of `/dev` it makes none at all.
+    // `mknod` is not permitted in a user namespace, so libcontainer bind-mounts host devices instead, but only under
+    // their host names. It also creates no nodes outside `/dev`. Bind-mount the devices in these two cases explicitly.
     let needs_bind = |device: &&Device| {
         let has_userns = spec.namespaces.users.is_some();
         (has_userns && device.host_path != device.container_path)
@@ -82,11 +82,11 @@ pub(crate) fn config(
         !bound.any(|device| path.starts_with(&device.container_path))
     };
     for (mount, bind) in spec.mounts.iter().zip(binds) {
-        // A later mount at the same place replaces ours.
+        // A volume replaces an earlier mount at the same destination.
         mounts.retain(|m| m["destination"] != json!(mount.destination));
         mounts.push(mount_entry(mount, bind.as_deref()));
     }
-    // After the volumes, which would hide them.
+    // Mount devices after the volumes, which would otherwise hide them.
     let is_free = |device: &&&Device| {
         let mut taken = spec.mounts.iter();
         !taken.any(|mount| mount.destination == device.container_path)
@@ -123,7 +123,8 @@ pub(crate) fn config(
         .collect();
     let masked = !spec.privileged && !spec.unmasked_proc;
     let paths = |list: &[&str]| -> Value { if masked { json!(list) } else { json!([]) } };
-    // Else libcontainer cuts what ties a volume's mounts to the host's.
+    // Bidirectional propagation needs a shared rootfs. Otherwise libcontainer removes the volume from the host's peer
+    // group.
     let is_bidirectional = |mount: &Mount| mount.propagation == Propagation::Bidirectional;
     let propagation = match spec.mounts.iter().any(is_bidirectional) {
         true => "shared",
@@ -153,7 +154,7 @@ pub(crate) fn config(
     }))
 }
 
-/// The `process` section, also for an exec.
+/// Builds the OCI `process` section, for the container's entrypoint or for an exec.
 pub(crate) fn process(
     spec: &ContainerSpec,
     args: &[String],
@@ -161,8 +162,8 @@ pub(crate) fn process(
     user: &User,
     tty: bool,
 ) -> Result<Value, ContainerError> {
-    // What this host cannot give (itself in a container, perhaps) is left out,
-    // as every engine does.
+    // Like other runtimes, drop capabilities that are missing from the runtime's own bounding set, for example when the
+    // node itself runs in a container.
     let bounding = bounding_set();
     let mut capabilities = capability_names(&spec.capabilities, spec.privileged)?;
     capabilities
@@ -192,22 +193,22 @@ pub(crate) fn process(
         },
         "oomScoreAdj": spec.oom_score_adj,
     });
-    // Where this is said at all, libcontainer loads the seccomp filter only when the capability
-    // that this takes is gone.
+    // Omit the field unless it is true. If it is present at all, libcontainer loads the seccomp filter only after
+    // dropping the capability that loading would require.
     if spec.no_new_privileges {
         process["noNewPrivileges"] = true.into();
     }
     if let Some(profile) = &spec.app_armor {
         process["apparmorProfile"] = profile.as_str().into();
     }
-    // For our executor: libcontainer passes it on, and does nothing with it.
+    // libcontainer ignores this label and passes it to the shim's executor, which applies it.
     if let Some(label) = &spec.selinux.process {
         process["selinuxLabel"] = label.as_str().into();
     }
     Ok(process)
 }
 
-/// The capabilities this very process could pass on, as a bit set.
+/// Returns the capability bounding set of the current process as a bit mask.
 fn bounding_set() -> u64 {
     std::fs::read_to_string("/proc/self/status")
         .unwrap_or_default()
@@ -262,7 +263,7 @@ fn standard_mounts(privileged: bool) -> Vec<Value> {
         json!({"destination": "/sys", "type": "sysfs", "source": "sysfs",
                        "options": system}),
     );
-    // On v1 libcontainer ignores `ro`: see `cgroup_v1_mounts`.
+    // On cgroup v1, libcontainer ignores `ro`, so `cgroup_v1_mounts` is used instead.
     if hierarchy::is_unified() {
         mounts.push(json!({"destination": "/sys/fs/cgroup", "type": "cgroup",
                            "source": "cgroup", "options": system}));
@@ -270,7 +271,8 @@ fn standard_mounts(privileged: bool) -> Vec<Value> {
     mounts
 }
 
-/// On v1, the container's own cgroups where programs look for their limits.
+/// On cgroup v1, returns mounts that expose the container's own cgroups under `/sys/fs/cgroup`, where applications read
+/// their limits.
 fn cgroup_v1_mounts(spec: &ContainerSpec) -> Vec<Value> {
     let destination = Path::new("/sys/fs/cgroup");
     let is_hidden = spec
@@ -332,7 +334,7 @@ fn mount_entry(mount: &Mount, bind: Option<&Path>) -> Value {
     }
 }
 
-/// Device nodes with the access allowed.
+/// Returns the container's device nodes, each with its cgroup permissions.
 fn devices(spec: &ContainerSpec) -> Result<Vec<(Value, String)>, ContainerError> {
     let mut list = Vec::new();
     if spec.privileged {
@@ -342,7 +344,7 @@ fn devices(spec: &ContainerSpec) -> Result<Vec<(Value, String)>, ContainerError>
                 host_path: path,
                 permissions: "rwm".to_string(),
             };
-            // One that vanished meanwhile is left out.
+            // Skip devices that disappeared after the directory was listed.
             if let Ok(node) = device_node(&device) {
                 list.push((node, device.permissions));
             }
@@ -350,14 +352,14 @@ fn devices(spec: &ContainerSpec) -> Result<Vec<(Value, String)>, ContainerError>
     }
     for device in spec.devices.iter().flat_map(expand_device) {
         let node = device_node(&device)?;
-        // A path is made once, also where a privileged container has it anyway.
+        // Create each path only once, even if a privileged container already gets it from the host.
         list.retain(|(existing, _)| existing["path"] != node["path"]);
         list.push((node, device.permissions));
     }
     Ok(list)
 }
 
-/// A device node, or all that a directory such as `/dev/snd` has.
+/// Returns the device itself or, for a directory such as `/dev/snd`, all device nodes in it.
 fn expand_device(device: &Device) -> Vec<Device> {
     if !device.host_path.is_dir() {
         return vec![device.clone()];
@@ -375,8 +377,7 @@ fn expand_device(device: &Device) -> Vec<Device> {
         .collect()
 }
 
-/// The devices of the specification as rules for a v2 cgroup; `None` where
-/// everything is allowed.
+/// Returns the spec's devices as cgroup v2 device rules, or `None` if all devices are allowed.
 pub(crate) fn device_rules(
     spec: &ContainerSpec,
 ) -> Result<Option<Vec<DeviceRule>>, ContainerError> {
@@ -400,9 +401,9 @@ pub(crate) fn device_rules(
     Ok(Some(rules))
 }
 
-/// `/dev/bus/usb/001/002` and the like.
+/// Maximum directory depth when scanning for device nodes such as `/dev/bus/usb/001/002`.
 const HOST_DEVICE_DEPTH: u32 = 5;
-/// What libcontainer makes by itself, or what belongs to one namespace.
+/// Host devices that libcontainer creates itself or that are specific to a namespace.
 const HOST_DEVICES_SKIPPED: &[&str] = &[
     "/dev/pts",
     "/dev/shm",

@@ -1,9 +1,8 @@
-//! Control groups: the pod's and the container's, on pure v2 hosts and on the
-//! hybrid layout (v1 controllers, v2 beside them without controllers).
+//! Pod and container cgroups, on cgroup v2 and on the hybrid layout (v1 controllers plus a v2 hierarchy without
+//! controllers).
 //!
-//! A cgroup is named by its absolute path, the same in every hierarchy. On the
-//! hybrid layout it exists in all of them, because the v2 one carries
-//! `cgroup.kill` while v1 carries the limits.
+//! A cgroup is identified by its absolute path, which is the same in every hierarchy. On the hybrid layout it is
+//! created in all hierarchies, because v2 provides `cgroup.kill` while v1 enforces the limits.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -16,20 +15,20 @@ use crate::devices::{self, DeviceRule};
 use crate::error::ContainerError;
 use crate::hierarchy::{Layout, is_unified, layout};
 
-/// Limits of a container or a pod; `None` is unlimited.
+/// Resource limits of a container or pod. `None` means unlimited.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Limits {
     pub memory_bytes: Option<u64>,
-    /// v1 scale: 1024 is one core's request. Never less than 2.
+    /// CPU shares on the cgroup v1 scale, where 1024 is a request of one CPU. The minimum is 2.
     pub cpu_shares: Option<u64>,
     /// Microseconds of CPU per period.
     pub cpu_quota_us: Option<u64>,
-    /// 100,000 when not given.
+    /// CFS period in microseconds. Defaults to 100,000.
     pub cpu_period_us: Option<u64>,
     pub pids: Option<u64>,
 }
 
-/// The pod's quality-of-service class: which parent its cgroup gets.
+/// The pod's QoS class, which selects the parent of its cgroup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Qos {
     Guaranteed,
@@ -37,28 +36,28 @@ pub enum Qos {
     BestEffort,
 }
 
-/// Use at one moment.
+/// A snapshot of a cgroup's resource usage.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stats {
-    /// Since the cgroup was made.
+    /// Cumulative CPU time since the cgroup was created.
     pub cpu_usage_ns: u64,
     pub memory_usage_bytes: u64,
-    /// Usage less the inactive page cache: what the kubelet reports.
+    /// Memory usage minus inactive page cache, as the kubelet reports it.
     pub memory_working_set_bytes: u64,
     pub memory_rss_bytes: u64,
     pub processes: u64,
 }
 
-/// The scheduler period the kernel uses by default.
+/// The kernel's default CFS period.
 const CPU_PERIOD_US: u64 = 100_000;
-/// A dying process holds its cgroup for a moment after its parent reaped it;
-/// observed under 20 ms, so 200 tries of 5 ms tell a leak from a delay.
+/// An exiting process keeps its cgroup busy briefly after it is reaped (under 20 ms observed), so 200 attempts 5 ms
+/// apart distinguish a leak from a delay.
 const MAX_REMOVE_ATTEMPTS: u32 = 200;
 const REMOVE_RETRY_INTERVAL: Duration = Duration::from_millis(5);
-/// Depth below which we follow cgroups a container made for itself.
+/// Maximum depth to traverse in cgroups that a container created itself.
 const MAX_TREE_DEPTH: u32 = 16;
 
-/// One cgroup in all hierarchies.
+/// A cgroup, across all mounted hierarchies.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Cgroup {
     path: String,
@@ -86,7 +85,7 @@ impl Cgroup {
         mount.join(self.path.trim_start_matches('/'))
     }
 
-    /// The directories of this cgroup, one per hierarchy.
+    /// Returns this cgroup's directory in each hierarchy.
     fn directories(&self) -> Vec<PathBuf> {
         match layout() {
             Layout::Unified(root) => vec![self.directory_in(root)],
@@ -116,7 +115,7 @@ impl Cgroup {
         }
     }
 
-    /// Makes it, and its parents, everywhere. Existing ones are kept.
+    /// Creates the cgroup and its parents in every hierarchy. Existing cgroups are kept.
     pub fn create(&self) -> Result<(), ContainerError> {
         match layout() {
             Layout::Unified(root) => self.create_unified(root),
@@ -142,7 +141,7 @@ impl Cgroup {
         }
     }
 
-    /// On v2 each ancestor must hand its controllers down.
+    /// Creates the cgroup on v2, where each ancestor must enable the controllers in `cgroup.subtree_control`.
     fn create_unified(&self, root: &Path) -> Result<(), ContainerError> {
         let mut directory = root.to_path_buf();
         for part in self.path.split('/').filter(|p| !p.is_empty()) {
@@ -150,8 +149,8 @@ impl Cgroup {
                 fs::read_to_string(directory.join("cgroup.controllers")).unwrap_or_default();
             for name in ["cpu", "memory", "pids", "cpuset", "io"] {
                 if available.split_whitespace().any(|c| c == name) {
-                    // Refused where processes sit in the parent itself; the
-                    // limits then fail with their own message.
+                    // This fails if the parent itself contains processes. Setting the limits then fails with a more
+                    // specific error.
                     let _ = fs::write(directory.join("cgroup.subtree_control"), format!("+{name}"));
                 }
             }
@@ -161,7 +160,8 @@ impl Cgroup {
         Ok(())
     }
 
-    /// A v1 cpuset takes no process before its cpus and mems are set.
+    /// Creates a v1 cpuset. It accepts no processes until `cpuset.cpus` and `cpuset.mems` are set, so both are copied
+    /// from the parent.
     fn create_cpuset(&self, mount: &Path) -> Result<(), ContainerError> {
         let mut directory = mount.to_path_buf();
         for part in self.path.split('/').filter(|p| !p.is_empty()) {
@@ -181,7 +181,7 @@ impl Cgroup {
         Ok(())
     }
 
-    /// Sets what `limits` names; what it leaves out is left as it is.
+    /// Applies the limits that are set in `limits` and leaves the others unchanged.
     pub fn apply(&self, limits: &Limits) -> Result<(), ContainerError> {
         if is_unified() {
             self.apply_unified(limits)
@@ -190,17 +190,17 @@ impl Cgroup {
         }
     }
 
-    /// On v2, when memory is short, the kernel kills all of it or nothing: for a container, whose
-    /// parent process may not notice a child's end. Not for a pod, where the kernel would take the
-    /// containers that have room with the one that has none.
+    /// On cgroup v2, sets `memory.oom.group` so that an OOM kill terminates every process in the cgroup. Use it for
+    /// containers, whose main process may not notice that a child was killed. Do not use it for pods, where it would
+    /// also kill containers that are within their limits.
     pub(crate) fn enable_oom_group_kill(&self) {
         if is_unified() {
-            // Absent before Linux 4.19, and where this host has no memory controller.
+            // The file does not exist before Linux 4.19 or without the memory controller.
             let _ = self.write("memory", "memory.oom.group", "1");
         }
     }
 
-    /// The sum of a number that each cgroup directly below has in a file.
+    /// Returns the sum of the numeric value of `file` over all direct child cgroups.
     pub(crate) fn sum_over_children(&self, controller: &str, file: &str) -> u64 {
         let directory = self.controller(controller).map(fs::read_dir);
         let children = directory.into_iter().flatten().flatten().flatten();
@@ -229,7 +229,7 @@ impl Cgroup {
     fn apply_unified(&self, limits: &Limits) -> Result<(), ContainerError> {
         if let Some(bytes) = limits.memory_bytes {
             self.write("memory", "memory.max", &bytes.to_string())?;
-            // Absent where the kernel has no swap accounting.
+            // The file does not exist if swap accounting is disabled.
             let _ = self.write("memory", "memory.swap.max", "0");
         }
         if let Some(shares) = limits.cpu_shares {
@@ -247,8 +247,8 @@ impl Cgroup {
 
     fn apply_v1(&self, limits: &Limits) -> Result<(), ContainerError> {
         if let Some(bytes) = limits.memory_bytes {
-            // Absent where the kernel has no swap accounting. It is never less than the other, so
-            // which of the two can be set first depends on where they were.
+            // The `memsw` file does not exist if swap accounting is disabled. Its limit must never be below the memory
+            // limit, so the valid write order depends on the previous values. Write it both before and after.
             let swap = || self.write("memory", "memory.memsw.limit_in_bytes", &bytes.to_string());
             let _ = swap();
             self.write("memory", "memory.limit_in_bytes", &bytes.to_string())?;
@@ -268,8 +268,7 @@ impl Cgroup {
         Ok(())
     }
 
-    /// On v2, confines it to the devices of `rules`; elsewhere libcontainer
-    /// does.
+    /// On cgroup v2, restricts device access to `rules`. On v1, libcontainer does this.
     pub(crate) fn restrict_devices(&self, rules: &[DeviceRule]) -> Result<(), ContainerError> {
         match layout() {
             Layout::Unified(root) => devices::restrict(&self.directory_in(root), rules)
@@ -278,7 +277,7 @@ impl Cgroup {
         }
     }
 
-    /// Moves a process in, in every hierarchy.
+    /// Moves a process into this cgroup in every hierarchy.
     pub fn join(&self, pid: u32) -> Result<(), ContainerError> {
         for directory in self.directories() {
             fs::write(directory.join("cgroup.procs"), pid.to_string())
@@ -287,8 +286,8 @@ impl Cgroup {
         Ok(())
     }
 
-    /// Moves a process in those hierarchies libcontainer does not see to: on
-    /// the hybrid layout, v2's and the named ones.
+    /// Moves a process into this cgroup in the hierarchies that libcontainer does not manage: on the hybrid layout, the
+    /// v2 hierarchy and the named v1 hierarchies.
     pub fn join_unmanaged(&self, pid: u32) -> Result<(), ContainerError> {
         let Layout::Hybrid {
             controllers,
@@ -313,7 +312,7 @@ impl Cgroup {
         self.directories().iter().any(|d| d.exists())
     }
 
-    /// Every process in it and in the cgroups below it.
+    /// Returns the PIDs in this cgroup and its descendants.
     pub fn processes(&self) -> Vec<u32> {
         let mut found = Vec::new();
         for directory in self.directories() {
@@ -324,7 +323,7 @@ impl Cgroup {
         found
     }
 
-    /// SIGKILL to everything in it.
+    /// Sends SIGKILL to every process in the cgroup.
     pub fn kill(&self) {
         if let Some(directory) = self.unified()
             && fs::write(directory.join("cgroup.kill"), "1").is_ok()
@@ -332,8 +331,8 @@ impl Cgroup {
         {
             return;
         }
-        // v1, or a kernel before 5.14: repeated, since a process may fork
-        // between the listing and the signal.
+        // Fallback for cgroup v1 and kernels before 5.14. Repeat, because a process may fork between the listing and
+        // the signal.
         for _ in 0..MAX_KILL_ROUNDS {
             let processes = self.processes();
             if processes.is_empty() {
@@ -346,8 +345,7 @@ impl Cgroup {
         }
     }
 
-    /// Removes it and all below it from every hierarchy, waiting a bounded
-    /// time for dying processes to leave.
+    /// Removes the cgroup and its descendants from every hierarchy, waiting a bounded time for processes to exit.
     pub fn remove(&self) -> Result<(), ContainerError> {
         for directory in self.directories() {
             let mut tries = 0;
@@ -365,7 +363,7 @@ impl Cgroup {
         Ok(())
     }
 
-    /// How many processes the kernel killed here for want of memory.
+    /// Returns the number of OOM-killed processes in this cgroup.
     pub fn oom_kills(&self) -> u64 {
         let Some(directory) = self.controller("memory") else {
             return 0;
@@ -419,7 +417,7 @@ impl Cgroup {
     }
 }
 
-/// Enough for a fork bomb under a pids limit to run out of parents.
+/// Maximum rounds of SIGKILL, enough to stop a fork bomb that runs under a pids limit.
 const MAX_KILL_ROUNDS: u32 = 20;
 
 fn make_directory(directory: &Path) -> std::io::Result<()> {
@@ -470,8 +468,8 @@ fn key_value(text: &str, key: &str) -> Option<u64> {
     })
 }
 
-/// The kernel's own mapping of v1 shares (2..=262144) to v2 weights
-/// (1..=10000), as every container runtime applies it.
+/// Converts cgroup v1 CPU shares (2..=262144) to a v2 weight (1..=10000), using the conventional linear mapping of
+/// container runtimes.
 fn shares_to_weight(shares: u64) -> u64 {
     1 + (shares.clamp(2, 262_144) - 2) * 9_999 / 262_142
 }

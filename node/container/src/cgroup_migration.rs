@@ -1,8 +1,9 @@
-//! Keeping the kernel ready to move processes between control groups.
+//! Speeds up cgroup migration by keeping the kernel's migration path warm.
 //!
-//! A move waits until every processor has been heard, which takes 5 to 20 ms after a quiet time, and next to nothing soon after
-//! another move. A container's start has three of them, each after a while. So as long as some are ahead, this process is moved
-//! every few milliseconds to the group that it is in: nothing changes by that, and the others need not wait.
+//! Moving a process between cgroups waits for every CPU to synchronize (an RCU grace period). That takes 5 to 20 ms
+//! after an idle period, but almost no time shortly after another migration. A container start performs three
+//! migrations with gaps between them. While starts are expected, the agent therefore moves itself into its own cgroup
+//! every few milliseconds. This changes nothing, but spares the real migrations the wait.
 
 use std::fs;
 use std::fs::{File, OpenOptions};
@@ -12,13 +13,13 @@ use std::time::{Duration, Instant};
 use crate::cgroup::Cgroup;
 use crate::runtime::Runtime;
 
-/// Between moves: sooner than the kernel becomes quiet again.
+/// Interval between no-op migrations, short enough that the kernel does not return to its idle state.
 const WARMUP_INTERVAL: Duration = Duration::from_millis(3);
-/// How long moves are expected from a pod's or a container's beginning on; later ones only take longer.
+/// How long to keep the path warm after a pod or container begins to start. Later migrations are merely slower.
 const WARMUP_DURATION: Duration = Duration::from_millis(100);
 
 impl Runtime {
-    /// A container is to start soon.
+    /// Starts or extends the warm-up, because a container is about to start.
     pub(crate) fn warm_cgroup_migration(&self) {
         let until = Instant::now() + WARMUP_DURATION;
         if self.warmup_deadline().replace(until).is_some() {
@@ -29,7 +30,7 @@ impl Runtime {
             let mut own = open_own_cgroup_procs();
             while runtime.is_warmup_active() {
                 if let Some(group) = &mut own {
-                    // Refused or not: the others wait no longer.
+                    // A rejected write warms the path too, so ignore errors.
                     let _ = group.write_all(b"0");
                 }
                 std::thread::sleep(WARMUP_INTERVAL);
@@ -46,12 +47,12 @@ impl Runtime {
     }
 }
 
-/// Where this process is moved to that group which it is in; none where that cannot be known.
+/// Opens `cgroup.procs` of this process's own cgroup. Returns `None` if that cgroup cannot be determined.
 fn open_own_cgroup_procs() -> Option<File> {
     let groups = fs::read_to_string("/proc/self/cgroup").ok()?;
     let path = groups.lines().find_map(|line| line.strip_prefix("0::"))?;
     let processes = Cgroup::new(path).unified()?.join("cgroup.procs");
-    // In a container the same path may mean another group.
+    // Inside a container, the same path may refer to a different cgroup.
     let own = std::process::id().to_string();
     let is_own = fs::read_to_string(&processes)
         .ok()?

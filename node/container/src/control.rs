@@ -1,6 +1,7 @@
-//! The socket between the agent and a shim or helper it has started: JSON
-//! packets, with descriptors beside them. It is the child's standard input, so
-//! that starting a child needs neither `fork` nor inheritable descriptors.
+//! Control socket between the agent and a shim or exec helper. It carries JSON packets and file descriptors
+//! (`SCM_RIGHTS`).
+//!
+//! The socket is the child's stdin, so spawning the child needs neither `fork` nor inheritable descriptors.
 
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
@@ -12,22 +13,22 @@ use crate::error::ContainerError;
 use crate::exec::ExecStatus;
 use crate::state::RunningState;
 
-/// Longest packet: an error text with a path or two.
+/// Maximum packet size. The largest packet is an error message with a few paths.
 const PACKET_MAX_BYTES: usize = 64 * 1024;
-/// stdin, stdout and stderr.
+/// Maximum descriptors per packet: stdin, stdout and stderr.
 const PACKET_MAX_DESCRIPTORS: usize = 3;
 
-/// What a container's shim says once about its start.
+/// The single reply in which a shim reports whether the container started.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum ShimReply {
     Started(RunningState),
     Failed(ContainerError),
 }
 
-/// What an exec helper says: `Started`, then `Exited`; or `Failed`.
+/// Replies from an exec helper: `Started` followed by `Exited`, or `Failed`.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum HelperReply {
-    /// With the terminal's master where there is one.
+    /// The process has started. For a TTY exec, the packet also carries the PTY master.
     Started {
         pid: u32,
     },
@@ -35,7 +36,7 @@ pub(crate) enum HelperReply {
     Failed(ContainerError),
 }
 
-/// A connected pair of packet sockets, close-on-exec.
+/// Creates a connected pair of close-on-exec `SOCK_SEQPACKET` sockets.
 pub(crate) fn pair() -> io::Result<(OwnedFd, OwnedFd)> {
     let mut both = [0 as RawFd; 2];
     // SAFETY: `both` has room for the two descriptors the kernel returns.
@@ -50,7 +51,7 @@ pub(crate) fn pair() -> io::Result<(OwnedFd, OwnedFd)> {
     if result < 0 {
         return Err(io::Error::last_os_error());
     }
-    // SAFETY: both were just created and belong to nobody else.
+    // SAFETY: both descriptors were just created and have no other owner.
     unsafe { Ok((OwnedFd::from_raw_fd(both[0]), OwnedFd::from_raw_fd(both[1]))) }
 }
 
@@ -91,7 +92,7 @@ pub(crate) fn send(socket: RawFd, packet: &[u8], descriptors: &[RawFd]) -> io::R
     Ok(())
 }
 
-/// Receives one packet; `None` at the end of the connection.
+/// Receives one packet. Returns `None` if the peer closed the connection.
 pub(crate) fn receive(socket: RawFd) -> io::Result<Option<(Vec<u8>, Vec<OwnedFd>)>> {
     let mut packet = vec![0u8; PACKET_MAX_BYTES];
     let mut vector = libc::iovec {
@@ -100,7 +101,8 @@ pub(crate) fn receive(socket: RawFd) -> io::Result<Option<(Vec<u8>, Vec<OwnedFd>
     };
     let mut buffer = ControlBuffer([0; 128]);
     let mut descriptors = Vec::new();
-    // SAFETY: as in `send`; received descriptors are owned at once.
+    // SAFETY: the header points only to locals that outlive the call. Each received descriptor is wrapped in an
+    // `OwnedFd` immediately.
     let count = unsafe {
         let mut header: libc::msghdr = std::mem::zeroed();
         header.msg_iov = &mut vector;
@@ -133,7 +135,7 @@ pub(crate) fn receive(socket: RawFd) -> io::Result<Option<(Vec<u8>, Vec<OwnedFd>
     Ok(Some((packet, descriptors)))
 }
 
-/// The agent's end.
+/// The agent's end of the control socket.
 pub(crate) struct ControlSocket {
     socket: AsyncFd<OwnedFd>,
 }
@@ -142,18 +144,17 @@ impl ControlSocket {
     pub fn new(socket: OwnedFd) -> io::Result<Self> {
         crate::terminal::set_nonblocking(socket.as_raw_fd())?;
         Ok(ControlSocket {
-            // SAFETY: an `OwnedFd` keeps its descriptor open and the same.
+            // SAFETY: an `OwnedFd` keeps the same descriptor open for its lifetime.
             socket: unsafe { AsyncFd::register(socket)? },
         })
     }
 
-    /// Sends descriptors with an empty order; the packet always fits.
+    /// Sends descriptors with an empty JSON payload. The packet always fits in the socket buffer.
     pub fn send_descriptors(&self, descriptors: &[RawFd]) -> io::Result<()> {
         send(self.socket.as_raw_fd(), b"{}", descriptors)
     }
 
-    /// The next packet, decoded; `None` when the other side has gone.
-    /// Cancelling loses nothing.
+    /// Receives and decodes the next packet. Returns `None` if the peer closed the connection. Cancel-safe.
     pub async fn receive<T: serde::de::DeserializeOwned>(
         &self,
     ) -> io::Result<Option<(T, Vec<OwnedFd>)>> {

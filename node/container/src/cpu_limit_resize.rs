@@ -1,4 +1,4 @@
-//! Other limits for what runs.
+//! In-place resize: updates the CPU limit, CPU shares, memory limit and PID limit of running containers and pods.
 
 use crate::cgroup::{Cgroup, Limits};
 use crate::cpu_weight;
@@ -8,7 +8,7 @@ use crate::sandbox::{PodSandbox, SANDBOX_FILE};
 use crate::state::{SPEC_FILE, read_json, write_json};
 
 impl Limits {
-    /// These, and the others' where these say nothing.
+    /// Returns these limits, with unset fields taken from `fallback`.
     fn or(&self, fallback: &Limits) -> Limits {
         Limits {
             memory_bytes: self.memory_bytes.or(fallback.memory_bytes),
@@ -21,7 +21,7 @@ impl Limits {
 }
 
 impl Runtime {
-    /// Gives a running container other limits; what is not named stays. Blocks for some writes to small files.
+    /// Updates the limits of a running container. Unset fields are left unchanged. Blocks on a few small file writes.
     pub fn resize(&self, id: &str, limits: &Limits) -> Result<(), ContainerError> {
         self.running(id)?;
         let mut spec = self.spec(id)?;
@@ -30,13 +30,14 @@ impl Runtime {
         write_json(&self.directory(id).join(SPEC_FILE), &spec, false)
     }
 
-    /// What a pod as a whole may use now; none where it has no sandbox.
+    /// Returns the current pod-level limits, or `None` if the pod has no sandbox.
     pub fn sandbox_limits(&self, pod_uid: &str) -> Result<Option<Limits>, ContainerError> {
         let file = self.pod_directory(pod_uid).join(SANDBOX_FILE);
         Ok(read_json::<PodSandbox>(&file)?.map(|sandbox| sandbox.spec.limits))
     }
 
-    /// Gives a pod as a whole other limits, likewise. They are never to be less than those of its containers.
+    /// Updates the pod-level limits, leaving unset fields unchanged. They must never be lower than the limits of the
+    /// pod's containers.
     pub fn resize_sandbox(&self, pod_uid: &str, limits: &Limits) -> Result<(), ContainerError> {
         let file = self.pod_directory(pod_uid).join(SANDBOX_FILE);
         let Some(mut sandbox) = read_json::<PodSandbox>(&file)? else {

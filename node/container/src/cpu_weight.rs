@@ -1,7 +1,8 @@
-//! How the classes of pods share the processor when it is short: those that asked for nothing get next to nothing, and
-//! the others what they asked for, whatever class they are of.
+//! CPU weights of the QoS cgroups. Under contention, BestEffort pods get almost no CPU, and all other pods get CPU in
+//! proportion to their requests.
 //!
-//! Guaranteed pods lie beside the two classes' own cgroups, so each of these weighs as much as its pods together.
+//! Guaranteed pods are siblings of the Burstable and BestEffort cgroups, so each of those two must weigh as much as its
+//! pods combined.
 
 use std::sync::{Mutex, PoisonError};
 
@@ -9,14 +10,14 @@ use crate::cgroup::{Cgroup, Qos};
 use crate::error::ContainerError;
 use crate::hierarchy::is_unified;
 
-/// The kernel's smallest and largest: `cpu.weight` and `cpu.shares`.
+/// The weight file and its minimum and maximum values, for cgroup v2 and v1.
 const V2_WEIGHT: (&str, u64, u64) = ("cpu.weight", 1, 10_000);
 const V1_SHARES: (&str, u64, u64) = ("cpu.shares", 2, 262_144);
 
-/// Whoever weighs last has seen all pods that were there before.
+/// Serializes updates, so that the last writer has seen every pod created before it.
 static UPDATE_LOCK: Mutex<()> = Mutex::new(());
 
-/// Gives the cgroup of a class, `parent`, the weight of the pods below it. Pods that are Guaranteed have none.
+/// Sets the weight of the QoS cgroup `parent` from the pods in it. Guaranteed pods have no QoS cgroup.
 pub(crate) fn update_qos_weight(parent: &Cgroup, class: Qos) -> Result<(), ContainerError> {
     let (file, min, max) = if is_unified() { V2_WEIGHT } else { V1_SHARES };
     let _guard = UPDATE_LOCK.lock().unwrap_or_else(PoisonError::into_inner);

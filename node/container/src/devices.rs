@@ -1,16 +1,15 @@
-//! Which device nodes a container may open, on cgroup v2: there is no devices
-//! controller there, a small program attached to the cgroup decides instead.
-//! (On v1 libcontainer writes `devices.allow`.)
+//! Device access control on cgroup v2, which uses an eBPF program attached to the cgroup instead of a devices
+//! controller. On v1, libcontainer writes `devices.allow`.
 //!
-//! The program is the one every container engine uses: it compares the type,
-//! the access and the numbers with each rule, and refuses what none allows.
+//! As in other container runtimes, the program compares the device type, access mode and major and minor numbers with
+//! each rule, and denies access if no rule matches.
 
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::path::Path;
 
-/// One thing that is allowed; `None` is any.
+/// An allow rule for devices. A `None` major or minor number is a wildcard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct DeviceRule {
     pub kind: DeviceKind,
@@ -49,8 +48,8 @@ impl DeviceRule {
     }
 }
 
-/// What every container may use: making nodes (not opening them), the harmless
-/// memory devices, terminals.
+/// Returns the rules that every container gets: `mknod` (but not open) for any device, plus access to the harmless
+/// memory devices and terminals.
 pub(crate) fn default_rules() -> Vec<DeviceRule> {
     use DeviceKind::{Block, Character};
     let mut rules = vec![
@@ -94,7 +93,7 @@ const EXIT: u8 = 0x95;
 #[derive(Debug, Clone, Copy)]
 struct Instruction {
     operation: u8,
-    /// Destination in the low half, source in the high half.
+    /// Destination register in the low nibble, source register in the high nibble.
     registers: u8,
     offset: i16,
     constant: i32,
@@ -120,7 +119,7 @@ fn program(rules: &[DeviceRule]) -> Vec<Instruction> {
         instruction(LOAD_WORD, 5, 1, 8, 0),
     ];
     for rule in rules {
-        // Built without jump distances first: they lead behind the rule.
+        // Jump offsets are filled in below. Every jump skips to the end of this rule.
         let mut block = vec![
             instruction(JUMP_IF_NOT_CONSTANT, 2, 0, 0, rule.kind as u32),
             instruction(MOVE_REGISTER, 1, 3, 0, 0),
@@ -172,7 +171,7 @@ struct AttachAttributes {
 }
 
 fn bpf<T>(command: i32, attributes: &T) -> io::Result<i32> {
-    // SAFETY: the structure outlives the call and its size goes with it.
+    // SAFETY: `attributes` outlives the call, and its size is passed with it.
     let result = unsafe {
         libc::syscall(
             libc::SYS_bpf,
@@ -188,7 +187,7 @@ fn bpf<T>(command: i32, attributes: &T) -> io::Result<i32> {
     }
 }
 
-/// Restricts a v2 cgroup to `rules`, for as long as it exists.
+/// Restricts a v2 cgroup to `rules` for the lifetime of the cgroup.
 pub(crate) fn restrict(cgroup: &Path, rules: &[DeviceRule]) -> io::Result<()> {
     let directory = File::open(cgroup)?;
     let code = program(rules);
@@ -202,7 +201,7 @@ pub(crate) fn restrict(cgroup: &Path, rules: &[DeviceRule]) -> io::Result<()> {
             ..LoadAttributes::default()
         },
     )?;
-    // SAFETY: the kernel has just returned this descriptor to us alone.
+    // SAFETY: the kernel just returned this descriptor, and it has no other owner.
     let loaded = unsafe { OwnedFd::from_raw_fd(loaded) };
     bpf(
         PROG_ATTACH,
@@ -220,8 +219,7 @@ pub(crate) fn restrict(cgroup: &Path, rules: &[DeviceRule]) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    /// On a real v2 cgroup: a process in it opens what the rules allow, and
-    /// nothing else.
+    /// A process in a real v2 cgroup can open only the devices that the rules allow.
     #[test]
     fn kernel_enforces_device_rules() {
         // SAFETY: plain system call.

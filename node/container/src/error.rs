@@ -1,24 +1,21 @@
-//! What can go wrong with a container, in words its owner understands.
+//! Container runtime errors.
 
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-/// Every failure of this crate. The `Display` text is fit for a pod's status
-/// message and events.
+/// The error type of this crate. The `Display` text is suitable for pod status messages and events.
 #[derive(Debug, Clone, thiserror::Error, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
 pub enum ContainerError {
-    /// The program could not be executed: not found, not executable, wrong
-    /// format. Kubernetes shows it as `StartError` with exit code 128.
+    /// The entrypoint could not be executed: it is missing, not executable or in the wrong format. Reported as
+    /// `StartError` with exit code 128.
     #[error("{message}")]
     Start { message: String },
-    /// The container could not be set up: a mount, a namespace, a user, a
-    /// limit. Kubernetes shows it as `ContainerCannotRun` or
-    /// `CreateContainerError`.
+    /// Setting up a mount, namespace, user or limit failed. Reported as `ContainerCannotRun` or `CreateContainerError`.
     #[error("{message}")]
     Create { message: String },
-    /// The specification is wrong; `field` names the part.
+    /// The container spec is invalid. `field` is the offending field.
     #[error("{field}: {message}")]
     InvalidSpec { field: String, message: String },
     #[error("container {id} does not exist")]
@@ -27,7 +24,7 @@ pub enum ContainerError {
     Exists { id: String },
     #[error("container {id} is not running")]
     NotRunning { id: String },
-    /// The shim ended or fell silent without an answer.
+    /// The shim exited or timed out without replying.
     #[error("container {id}: the shim failed while {operation}: {cause}")]
     Shim {
         id: String,
@@ -46,7 +43,7 @@ pub enum ContainerError {
         operation: String,
         cause: String,
     },
-    /// The time the caller allowed has passed.
+    /// The caller's timeout expired.
     #[error("{operation} timed out after {timeout_ms} ms")]
     Timeout { operation: String, timeout_ms: u64 },
 }
@@ -82,7 +79,7 @@ impl ContainerError {
         }
     }
 
-    /// Kubernetes' reason for a container status in this condition.
+    /// Returns the Kubernetes container status reason for this error.
     pub fn reason(&self) -> &'static str {
         match self {
             ContainerError::Start { .. } => "StartError",
@@ -93,7 +90,7 @@ impl ContainerError {
     }
 }
 
-/// A system error without its number: `no such file or directory`.
+/// Formats an OS error in lower case without its errno, for example `no such file or directory`.
 pub(crate) fn os_message(error: &std::io::Error) -> String {
     let text = error.to_string();
     match text.find(" (os error") {

@@ -1,9 +1,8 @@
-//! Running a further process inside a container: the agent's side.
+//! Container exec: the agent side of running an additional process in a container.
 //!
-//! A helper process of our own binary carries libcontainer; the pipes go
-//! straight from the agent to the new process, and a terminal's master comes
-//! back over the control socket. Dropping the handle closes that socket, and
-//! the helper then kills the process.
+//! libcontainer runs in a helper process spawned from this binary. Pipes connect the agent directly to the new process,
+//! and a PTY master is passed back over the control socket. Dropping the handle closes that socket, which makes the
+//! helper kill the process.
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -25,14 +24,14 @@ pub struct ExecSpec {
     /// Added to the container's own environment.
     #[serde(default)]
     pub env: Vec<(String, String)>,
-    /// The container's own user when `None`.
+    /// The user to run as. Defaults to the container's user.
     #[serde(default)]
     pub user: Option<User>,
     #[serde(default)]
     pub stdin: bool,
     #[serde(default)]
     pub tty: bool,
-    /// The terminal's first size.
+    /// The initial terminal size.
     #[serde(default)]
     pub size: Option<TerminalSize>,
 }
@@ -43,10 +42,10 @@ pub struct TerminalSize {
     pub rows: u16,
 }
 
-/// How an exec'd process ended.
+/// Exit status of an exec'd process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExecStatus {
-    /// The program's own code, or 128 + signal.
+    /// The process's exit code, or 128 plus the signal number.
     pub exit_code: i32,
     pub signal: Option<i32>,
 }
@@ -54,14 +53,14 @@ pub struct ExecStatus {
 pub type Reader = Box<dyn AsyncRead + Send + Unpin>;
 pub type Writer = Box<dyn AsyncWrite + Send + Unpin>;
 
-/// Changes the size of an exec's or a container's terminal.
+/// Handle for resizing the terminal of an exec or a container.
 #[derive(Clone)]
 pub struct Terminal(pub(crate) TerminalKind);
 
 #[derive(Clone)]
 pub(crate) enum TerminalKind {
     Local(Arc<OwnedFd>),
-    /// The shim holds it: sizes travel over the attach socket.
+    /// The shim owns the PTY, so resize events are sent over the attach socket.
     Attached(mpsc::Sender<TerminalSize>),
 }
 
@@ -70,7 +69,7 @@ impl Terminal {
         match &self.0 {
             TerminalKind::Local(master) => crate::terminal::set_size(master, size),
             TerminalKind::Attached(sender) => {
-                // The shim has closed the connection: nothing left to resize.
+                // A send error means that the shim closed the connection, so there is nothing to resize.
                 let _ = sender.send(size).await;
             }
         }
@@ -80,13 +79,13 @@ impl Terminal {
 /// A running exec. Its streams may be taken out and moved elsewhere; the
 /// handle itself must live until `wait` returns, or the process is killed.
 pub struct ExecHandle {
-    /// `None` where the spec asked for no stdin. Dropping it closes it.
+    /// `None` if the spec did not request stdin. Dropping the writer closes stdin.
     pub stdin: Option<Writer>,
     pub stdout: Option<Reader>,
-    /// `None` under a terminal.
+    /// `None` for a TTY exec.
     pub stderr: Option<Reader>,
     pub terminal: Option<Terminal>,
-    /// In the host's pid namespace.
+    /// PID in the host's PID namespace.
     pub pid: u32,
     pub(crate) control: ControlSocket,
     pub(crate) helper: tokio::process::Child,
@@ -94,8 +93,8 @@ pub struct ExecHandle {
 }
 
 impl ExecHandle {
-    /// Waits for the process to end. Read the streams meanwhile: a process
-    /// blocked on a full pipe never ends.
+    /// Waits for the process to exit. The caller must read the streams concurrently, because a process blocked on a
+    /// full pipe never exits.
     pub async fn wait(&mut self) -> Result<ExecStatus, ContainerError> {
         let reply = self.control.receive().await;
         let _ = self.helper.wait().await;
@@ -150,16 +149,16 @@ impl ExecHandle {
     }
 }
 
-/// A finished exec with what it wrote: exec probes and lifecycle hooks.
+/// Exit status and output of a finished exec, for exec probes and lifecycle hooks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExecOutput {
     pub status: ExecStatus,
-    /// stdout and stderr together, at most the limit asked for.
+    /// Combined stdout and stderr, truncated to the requested limit.
     pub output: Vec<u8>,
 }
 
-/// Runs to the end, keeping at most `output_limit_bytes` of what it writes
-/// (the rest is read and dropped), or kills it when `timeout` has passed.
+/// Runs an exec to completion, keeping at most `output_limit_bytes` of output and discarding the rest. Kills the
+/// process if `timeout` expires.
 pub(crate) async fn collect(
     mut handle: ExecHandle,
     timeout: Duration,
@@ -169,7 +168,7 @@ pub(crate) async fn collect(
     let stdout = handle.stdout.take();
     let stderr = handle.stderr.take();
     let run = async {
-        // Each stream may use the whole limit; the sum is cut below.
+        // Each stream may use the whole limit. The combined output is truncated below.
         let (first, second, status) = tokio::join!(
             read_limited(stdout, output_limit_bytes),
             read_limited(stderr, output_limit_bytes),
@@ -182,7 +181,7 @@ pub(crate) async fn collect(
     };
     match tokio::time::timeout(timeout, run).await {
         Ok(result) => result,
-        // The handle is dropped on return: the helper kills the process.
+        // Returning drops the handle, which makes the helper kill the process.
         Err(_) => Err(ContainerError::Timeout {
             operation: "command".to_string(),
             timeout_ms: timeout.as_millis() as u64,

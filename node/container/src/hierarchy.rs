@@ -1,4 +1,4 @@
-//! Which control-group hierarchies this host has, and where.
+//! Detects the host's cgroup layout (v1, hybrid or v2) and its mount points.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -8,9 +8,9 @@ use std::sync::OnceLock;
 pub(crate) enum Layout {
     Unified(PathBuf),
     Hybrid {
-        /// Controller name to the mount of its hierarchy.
+        /// Maps each controller name to the mount point of its hierarchy.
         controllers: BTreeMap<String, PathBuf>,
-        /// Each v1 hierarchy once, named ones too.
+        /// Mount points of all v1 hierarchies, including named ones, without duplicates.
         mounts: Vec<PathBuf>,
         unified: Option<PathBuf>,
     },
@@ -26,7 +26,8 @@ pub(crate) fn layout() -> &'static Layout {
     })
 }
 
-/// v2 only where it carries cpu, memory and pids; hybrid otherwise.
+/// Parses `/proc/self/mounts`. The layout is unified only if the v2 hierarchy has the cpu, memory and pids controllers,
+/// and hybrid otherwise.
 fn parse_layout(mounts: &str, controllers_of: impl Fn(&Path) -> String) -> Layout {
     let mut controllers = BTreeMap::new();
     let mut list: Vec<PathBuf> = Vec::new();
@@ -85,10 +86,10 @@ const KNOWN_CONTROLLERS: &[&str] = &[
     "net_prio",
 ];
 
-/// Without these no container gets its limits, and its processes cannot be told from others.
+/// Controllers that are required to enforce limits and track a container's processes.
 const REQUIRED_CONTROLLERS: [&str; 3] = ["cpu", "memory", "pids"];
 
-/// Controllers that containers need and no mounted hierarchy of this host has.
+/// Returns the required controllers that no mounted hierarchy provides.
 pub fn missing_controllers() -> Vec<&'static str> {
     missing(layout())
 }
@@ -103,7 +104,7 @@ fn missing(layout: &Layout) -> Vec<&'static str> {
     }
 }
 
-/// Whether the host is on pure v2.
+/// Returns true if the host uses only cgroup v2.
 pub(crate) fn is_unified() -> bool {
     matches!(layout(), Layout::Unified(_))
 }

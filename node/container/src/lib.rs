@@ -1,26 +1,22 @@
-//! Containers: one single-threaded shim process per container, libcontainer
-//! inside it, and a tokio-side [`Runtime`] that starts shims and finds them
-//! again.
+//! Container runtime. Each container has a single-threaded shim process that embeds libcontainer. The async [`Runtime`]
+//! starts shims and reconnects to them after an agent restart.
 //!
-//! **In:** a [`ContainerSpec`] (layers, process, mounts, limits, namespaces)
-//! and a pod's [`PodSandbox`]. **Out:** a running container, its CRI-format log
-//! file, its [`Exit`] (code, signal, out-of-memory, times), exec and attach
-//! streams, and its resource use.
+//! **Input:** a [`ContainerSpec`] (layers, process, mounts, limits, namespaces) and the pod's [`PodSandbox`].
+//! **Output:** a running container, its CRI-format log file, its [`Exit`] (code, signal, OOM flag, timestamps), exec
+//! and attach streams, and resource usage.
 //!
-//! Invariants kept here:
-//! - A container outlives the agent: its shim has its own session, its own
-//!   cgroup and no descriptor of the agent's; the exit code waits in
-//!   `exit.json` until somebody reads it.
-//! - libcontainer never runs inside the agent: it forks, changes directory and
-//!   alters the process's attributes, which a threaded runtime does not survive.
-//! - A pid is only trusted together with the start time of its process.
-//! - A pod with users of its own has every namespace below its user namespace, and enters no directory that only the node's
-//!   root may pass.
-//! - Whatever a container made (mounts, cgroups, processes) is gone after
-//!   [`Runtime::delete`]; its log stays.
+//! Invariants:
+//! - A container outlives the agent. Its shim has its own session and cgroup and inherits no descriptors from the
+//!   agent. The exit code is kept in `exit.json` until the agent reads it.
+//! - libcontainer never runs in the agent, because it forks, changes directory and alters process attributes, which is
+//!   unsafe in a multi-threaded process.
+//! - A PID is only trusted together with the start time of its process.
+//! - If a pod has a user namespace, that namespace owns all of the pod's other namespaces, and the pod never traverses
+//!   a directory that is restricted to the host's root user.
+//! - [`Runtime::delete`] removes all of a container's mounts, cgroups and processes, but keeps its log.
 //!
-//! Deliberately not here: images (see `trireme-image`), networks (the network
-//! namespace's path is given), and every decision about restarts and probes.
+//! Out of scope: images (see `trireme-image`), networking (the caller supplies the network namespace path), and restart
+//! and probe decisions.
 
 mod attach;
 mod bundle;

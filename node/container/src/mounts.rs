@@ -1,4 +1,4 @@
-//! The mounts of this machine, and directories that share theirs with containers.
+//! Host mount table helpers, and shared mounts for mount propagation between the host and containers.
 
 use std::ffi::OsString;
 use std::io;
@@ -10,21 +10,21 @@ use rustix::fs::{AtFlags, CWD, StatxFlags};
 
 use crate::error::{self, ContainerError};
 
-/// Something mounted, as `/proc/self/mountinfo` has it.
+/// An entry of `/proc/self/mountinfo`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MountPoint {
     pub path: PathBuf,
-    /// What is mounted below it appears also where the same is mounted elsewhere, and comes from there.
+    /// True if the mount has shared propagation, so that submounts propagate to and from its peers.
     pub shared: bool,
     id: u64,
     parent: u64,
-    /// Of the file system, and what of it is mounted.
+    /// The file system's `major:minor` number. `root` is the mounted directory within that file system.
     device: String,
     root: PathBuf,
 }
 
 impl MountPoint {
-    /// Whether it shows what would be there without it.
+    /// Returns true if this mount is a bind mount of a directory onto itself.
     fn is_self_bind(&self, all: &[MountPoint]) -> bool {
         let Some(parent) = all.iter().find(|mount| mount.id == self.parent) else {
             return false;
@@ -35,15 +35,15 @@ impl MountPoint {
     }
 }
 
-/// All that are mounted, the older ones first. No file system is asked, so that one whose server
-/// is gone holds nobody up.
+/// Returns all mounts, oldest first. It does not access the file systems, so an unreachable network file system cannot
+/// block it.
 pub fn mount_points() -> io::Result<Vec<MountPoint>> {
     let text = std::fs::read_to_string("/proc/self/mountinfo")?;
     Ok(text.lines().filter_map(parse_line).collect())
 }
 
-/// `36 35 98:0 /part /mnt rw,noatime shared:1 - ext4 /dev/sda1 rw`; any number of words is where
-/// `shared:1` is.
+/// Parses a line such as `36 35 98:0 /part /mnt rw,noatime shared:1 - ext4 /dev/sda1 rw`. Any number of optional fields
+/// can appear in place of `shared:1`.
 fn parse_line(line: &str) -> Option<MountPoint> {
     let mut fields = line.split(' ');
     let mut next = || fields.next();
@@ -61,7 +61,7 @@ fn parse_line(line: &str) -> Option<MountPoint> {
     })
 }
 
-/// A path whose blanks and backslashes are written as three octal digits.
+/// Decodes a mountinfo path, in which whitespace and backslashes are escaped as three octal digits.
 fn unescape_path(text: &str) -> PathBuf {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
@@ -76,9 +76,9 @@ fn unescape_path(text: &str) -> PathBuf {
     PathBuf::from(OsString::from_vec(bytes))
 }
 
-/// Lets mounts below the directory reach the containers that have it, and theirs reach this
-/// machine. Where the machine's own mounts are shared, as systemd leaves them, that is so already;
-/// elsewhere the directory is mounted on itself. That hides what is mounted in it, so nothing may be.
+/// Makes `directory` a shared mount, so that submounts propagate in both directions between the host and containers.
+/// Does nothing if it is already on a shared mount, as is the default with systemd. Otherwise it bind-mounts the
+/// directory onto itself. That would hide existing submounts, so it fails if there are any.
 pub fn share(directory: &Path) -> io::Result<()> {
     let directory = directory.canonicalize()?;
     let containing = containing_mount(&directory)?;
@@ -99,7 +99,7 @@ pub fn share(directory: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Takes away what [`share`] mounted, if it did, with all that is mounted below.
+/// Unmounts the bind mount that [`share`] created, if any, with all of its submounts.
 pub fn unshare(directory: &Path) -> io::Result<()> {
     let directory = match directory.canonicalize() {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -117,7 +117,7 @@ pub fn unshare(directory: &Path) -> io::Result<()> {
 /// mounted in the tree, because the files there belong to that file system's owner.
 pub fn remove_tree(directory: &Path) -> io::Result<()> {
     let remove = || {
-        // The kernel lists mounts by their real paths. A link at the end is deleted, not followed.
+        // The kernel lists mounts by canonical path. If the last component is a symlink, it is deleted, not followed.
         let real = match directory.parent().zip(directory.file_name()) {
             Some((parent, name)) if directory.is_absolute() => parent.canonicalize()?.join(name),
             _ => directory.canonicalize()?,
@@ -138,7 +138,7 @@ pub fn remove_tree(directory: &Path) -> io::Result<()> {
     }
 }
 
-/// The mount that a file lies in.
+/// Returns the mount that contains `path`.
 fn containing_mount(path: &Path) -> io::Result<MountPoint> {
     let status = rustix::fs::statx(CWD, path, AtFlags::empty(), StatxFlags::MNT_ID)?;
     mount_points()?
@@ -147,8 +147,8 @@ fn containing_mount(path: &Path) -> io::Result<MountPoint> {
         .ok_or_else(|| io::Error::other("the path is not on any mount visible to this process"))
 }
 
-/// Refuses a volume from which no mount would reach the machine: a storage driver would seem to
-/// work, and its volumes be empty.
+/// Rejects a volume that is not on a shared mount. Its submounts would not propagate to the host, so a CSI driver would
+/// appear to work while its volumes stayed empty.
 pub(crate) fn require_shared(path: &Path) -> Result<(), ContainerError> {
     let containing = containing_mount(path).map_err(|e| {
         ContainerError::create(format!(

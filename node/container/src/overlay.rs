@@ -1,7 +1,7 @@
-//! A container's root: the image's layers below, a writable layer above.
+//! OverlayFS root file system of a container: the image layers plus a writable upper layer.
 //!
-//! Mounted by `fsopen` with one `lowerdir+` a layer; `mount(2)` would cut its
-//! options at a page and then report a misleading "not found".
+//! It is mounted with `fsopen` and one `lowerdir+` option per layer, because `mount(2)` truncates its options at one
+//! page and then reports a misleading "not found" error.
 
 use std::fs::{self, File};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -11,11 +11,11 @@ use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, MoveMountFlags};
 
 use crate::error::ContainerError;
 
-/// The kernel's own limit of layers in one overlay (OVL_MAX_STACK).
+/// The kernel's limit on layers in one overlay (`OVL_MAX_STACK`).
 const MAX_LAYERS: usize = 500;
 
-/// Mounts `layers` (the base first) with `upper` and `work` at `target`; all
-/// three are made. All its files show the `label` of SELinux, whatever those of the layers are.
+/// Mounts `layers` (base layer first) with `upper` and `work` at `target`, creating those three directories. If `label`
+/// is set, all files get that SELinux label regardless of their labels in the layers.
 pub(crate) fn mount(
     layers: &[PathBuf],
     upper: &Path,
@@ -35,7 +35,7 @@ pub(crate) fn mount(
     for directory in [upper, work, target] {
         fs::create_dir_all(directory).map_err(|e| ContainerError::io("create", directory, e))?;
     }
-    // The root directory's own mode and owner are those of the upper layer.
+    // The overlay's root directory takes its mode and owner from the upper layer.
     copy_root_attributes(layers, upper)?;
     let mut lower = Vec::with_capacity(layers.len());
     // The kernel takes the first `lowerdir+` as the topmost.
@@ -46,7 +46,7 @@ pub(crate) fn mount(
     let work_handle = File::open(work).map_err(|e| ContainerError::io("open", work, e))?;
     match mount_with_fsopen(&lower, &upper_handle, &work_handle, target, label) {
         Ok(()) => Ok(()),
-        // Kernels before 6.5 know no `lowerdir+`.
+        // Kernels before 6.5 do not support `lowerdir+`.
         Err(_) => mount_legacy(&lower, &upper_handle, &work_handle, target, label)
             .map_err(|e| ContainerError::io("mount the root file system at", target, e)),
     }
@@ -80,8 +80,8 @@ fn mount_with_fsopen(
     if let Some(label) = label {
         rustix::mount::fsconfig_set_string(context.as_fd(), "context", label)?;
     }
-    // The layer dies with the container, so syncing it is work for nothing.
-    // Kernels before 5.10 do not know the option.
+    // The upper layer is discarded with the container, so syncing it is unnecessary. Kernels before 5.10 do not support
+    // this option.
     let _ = rustix::mount::fsconfig_set_flag(context.as_fd(), "volatile");
     rustix::mount::fsconfig_create(context.as_fd())?;
     let mounted = rustix::mount::fsmount(
@@ -98,12 +98,12 @@ fn mount_with_fsopen(
     )
 }
 
-/// By descriptor (6.13), else by its short path: a string option holds at most
-/// 255 bytes.
+/// Sets a directory option by descriptor (Linux 6.13), or else by its `/proc/self/fd` path, because string options are
+/// limited to 255 bytes.
 fn set_directory(context: &OwnedFd, key: &str, directory: &File) -> Result<(), rustix::io::Errno> {
     match rustix::mount::fsconfig_set_fd(context.as_fd(), key, directory.as_fd()) {
         Ok(()) => Ok(()),
-        // Before 6.5: the kernel would take any text, and complain of it in its log in the end.
+        // Kernel before 6.5. Fail early, because it would accept any string option and later log an error.
         Err(error @ rustix::io::Errno::OPNOTSUPP) => Err(error),
         Err(_) => rustix::mount::fsconfig_set_string(context.as_fd(), key, fd_path(directory)),
     }
@@ -127,13 +127,13 @@ fn mount_legacy(
         fd_path(upper),
         fd_path(work)
     );
-    // In quotes, as a level has commas.
+    // Quote the label, because an SELinux level can contain commas.
     options.extend(label.map(|label| format!(",context=\"{label}\"")));
     let mount = |options: &str| {
         let (kind, flags) = (Some("overlay"), nix::mount::MsFlags::empty());
         nix::mount::mount(kind, target, kind, flags, Some(options))
     };
-    // Without `volatile` each container's end syncs the node's whole file system.
+    // Without `volatile`, every container exit syncs the node's whole file system.
     match mount(&format!("{options},volatile")) {
         Err(nix::Error::EINVAL) => Ok(mount(&options)?),
         mounted => Ok(mounted?),

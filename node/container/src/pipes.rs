@@ -1,4 +1,4 @@
-//! The pipes between the agent and an exec'd process.
+//! Stdio pipes between the agent and an exec'd process.
 
 use std::fs;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -9,7 +9,7 @@ use tokio::process::Child;
 use crate::control::ControlSocket;
 use crate::exec::{ExecHandle, ExecSpec, Reader};
 
-/// The pipes of an exec without a terminal: our ends.
+/// The agent's ends of the pipes of a non-TTY exec.
 pub(crate) struct Pipes {
     stdin: Option<OwnedFd>,
     stdout: Option<OwnedFd>,
@@ -17,8 +17,7 @@ pub(crate) struct Pipes {
 }
 
 impl Pipes {
-    /// Makes them and hands the other ends to the helper. Under a terminal
-    /// nothing but the order goes.
+    /// Creates the pipes and sends the other ends to the helper. For a TTY exec, sends a packet without descriptors.
     pub fn send(control: &ControlSocket, exec: &ExecSpec) -> std::io::Result<Self> {
         if exec.tty {
             control.send_descriptors(&[])?;

@@ -1,22 +1,22 @@
-//! Processes named safely: a pid with its start time, held by a pidfd.
+//! Process identity that is safe against PID reuse: a PID plus its start time, opened as a pidfd.
 
 use std::fs;
 use std::os::fd::{FromRawFd, OwnedFd};
 
 use serde::{Deserialize, Serialize};
 
-/// A process that cannot be mistaken for a later one with the same pid.
+/// Identifies a process uniquely, even if its PID is reused later.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ProcessIdentity {
     pub pid: u32,
     /// Clock ticks since boot (field 22 of `/proc/pid/stat`).
     pub start_ticks: u64,
-    /// Of which boot: after another, both numbers may meet again.
+    /// Identifies the boot, because the same PID and start time can recur after a reboot.
     pub boot: u64,
 }
 
 impl ProcessIdentity {
-    /// The process that has this pid now.
+    /// Returns the identity of the process that currently has `pid`.
     pub fn of(pid: u32) -> Option<Self> {
         Some(ProcessIdentity {
             pid,
@@ -25,19 +25,18 @@ impl ProcessIdentity {
         })
     }
 
-    /// A descriptor of exactly this process; `None` when it has ended.
+    /// Opens a pidfd for exactly this process. Returns `None` if it has exited.
     pub fn open(&self) -> Option<OwnedFd> {
         if self.boot != boot_number() {
             return None;
         }
         let descriptor = pidfd_open(self.pid)?;
-        // The pid was bound to the descriptor first, so a start time that
-        // matches now belongs to the process the descriptor holds.
+        // The pidfd was opened before this check, so a matching start time proves that it refers to the right process.
         (start_ticks(self.pid)? == self.start_ticks).then_some(descriptor)
     }
 
-    /// Whether a thread of it still runs. The first one may be a zombie long before the others: one that waits for a disk
-    /// holds the process's files until then.
+    /// Returns true if any thread of the process is still running. The main thread can be a zombie long before the
+    /// others exit, and a thread that is blocked on disk I/O keeps the process's files open.
     pub fn is_alive(&self) -> bool {
         stat(self.pid).is_some_and(|stat| {
             let ended = matches!(stat.state, 'Z' | 'X') && stat.threads <= 1;
@@ -46,7 +45,7 @@ impl ProcessIdentity {
     }
 }
 
-/// Names this boot: pids and mounts of another mean nothing.
+/// Returns the kernel's boot ID. PIDs and mounts recorded under another boot ID are stale.
 pub(crate) fn boot_id() -> String {
     fs::read_to_string("/proc/sys/kernel/random/boot_id")
         .unwrap_or_default()
@@ -54,7 +53,7 @@ pub(crate) fn boot_id() -> String {
         .to_string()
 }
 
-/// The boot id's first half: enough to tell two boots apart.
+/// Returns the first 64 bits of the boot ID, which is enough to distinguish boots.
 fn boot_number() -> u64 {
     let id = boot_id().replace('-', "");
     id.get(..16)
@@ -62,7 +61,7 @@ fn boot_number() -> u64 {
         .unwrap_or(0)
 }
 
-/// Signals the process behind a pidfd.
+/// Sends a signal to the process that a pidfd refers to.
 pub(crate) fn pidfd_send_signal(pidfd: &OwnedFd, signal: i32) -> std::io::Result<()> {
     use std::os::fd::AsRawFd;
     let result = unsafe {
@@ -83,7 +82,7 @@ pub(crate) fn pidfd_send_signal(pidfd: &OwnedFd, signal: i32) -> std::io::Result
 
 pub(crate) fn pidfd_open(pid: u32) -> Option<OwnedFd> {
     let descriptor = unsafe { libc::syscall(libc::SYS_pidfd_open, pid as libc::pid_t, 0) };
-    // SAFETY: the kernel has just returned this descriptor to us alone.
+    // SAFETY: the kernel just returned this descriptor, and it has no other owner.
     (descriptor >= 0).then(|| unsafe { OwnedFd::from_raw_fd(descriptor as i32) })
 }
 
@@ -91,7 +90,7 @@ fn start_ticks(pid: u32) -> Option<u64> {
     stat(pid).map(|stat| stat.start_ticks)
 }
 
-/// Of `/proc/pid/stat`: fields 3, 20 and 22.
+/// Fields 3, 20 and 22 of `/proc/pid/stat`.
 struct Stat {
     state: char,
     threads: u64,
@@ -100,7 +99,7 @@ struct Stat {
 
 fn stat(pid: u32) -> Option<Stat> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The command name in field 2 may hold spaces and parentheses.
+    // The command name in field 2 may contain spaces and parentheses.
     let mut fields = stat.get(stat.rfind(')')? + 2..)?.split(' ');
     Some(Stat {
         state: fields.next()?.chars().next()?,

@@ -1,27 +1,27 @@
-//! Memory that the program itself takes.
+//! Reduces the process's RSS by releasing its resident code pages.
 
 use std::ffi::{c_int, c_void};
 
 use libc::{dl_phdr_info, size_t};
 
-/// Lets go of the parts of the program and its libraries that nobody is using. Most of them served the start, and would count
-/// as this process's until the machine runs short. They stay in the system's cache of files, from where whatever is needed
-/// again is mapped in microseconds.
+/// Releases the read-only pages of the binary and its shared libraries. Most are only used at startup, but would count
+/// towards RSS until the host comes under memory pressure. They stay in the page cache, so any page that is needed
+/// again is faulted back in within microseconds.
 pub fn release_code_pages() {
-    // SAFETY: `unmap` is such a function as is asked for, and needs no data.
+    // SAFETY: `unmap` has the required callback signature and ignores the data pointer.
     unsafe { libc::dl_iterate_phdr(Some(unmap), std::ptr::null_mut()) };
 }
 
-/// The loader calls this with each loaded object, and unloads none meanwhile.
+/// `dl_iterate_phdr` callback, invoked for each loaded object. No object is unloaded during the iteration.
 unsafe extern "C" fn unmap(object: *mut dl_phdr_info, _: size_t, _: *mut c_void) -> c_int {
-    // SAFETY: the loader describes the object as it is.
+    // SAFETY: the dynamic loader passes a valid `dl_phdr_info` and program header table.
     let (base, segments) = unsafe {
         let object = &*object;
         let count = usize::from(object.dlpi_phnum);
         let segments = std::slice::from_raw_parts(object.dlpi_phdr, count);
         (object.dlpi_addr, segments)
     };
-    // SAFETY: only asks.
+    // SAFETY: `sysconf` has no side effects.
     let page = u64::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).unwrap_or(4096);
     let read_only = segments
         .iter()
@@ -30,8 +30,8 @@ unsafe extern "C" fn unmap(object: *mut dl_phdr_info, _: size_t, _: *mut c_void)
         let begin = (base + segment.p_vaddr) / page * page;
         let end = (base + segment.p_vaddr + segment.p_memsz) / page * page;
         let address = std::ptr::with_exposed_provenance_mut(begin as usize);
-        // SAFETY: nobody has written to these pages, so whoever reads them next finds them as they were, in the file. A
-        // refusal changes nothing.
+        // SAFETY: these pages are file-backed and unmodified, so the next access reloads the same contents. A failed
+        // call has no effect.
         unsafe { libc::madvise(address, (end - begin) as usize, libc::MADV_DONTNEED) };
     }
     0
@@ -41,7 +41,7 @@ unsafe extern "C" fn unmap(object: *mut dl_phdr_info, _: size_t, _: *mut c_void)
 mod tests {
     use super::*;
 
-    /// Pages of files, from the kernel's own count.
+    /// Returns the file-backed RSS in KiB, as reported by the kernel.
     fn mapped_kib() -> u64 {
         let status = std::fs::read_to_string("/proc/self/status").unwrap();
         let line = status.lines().find(|line| line.starts_with("RssFile:"));

@@ -1,4 +1,4 @@
-//! The agent's side: starts shims, finds them again, hears of exits.
+//! The agent-side container runtime: starts shims, adopts them after an agent restart, and reports container exits.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -27,47 +27,46 @@ use crate::state::{
 };
 use crate::watch::{ShimProcess, lost_exit, read_exit, shim_was_started};
 
-/// Where the runtime keeps its state and how it starts shims.
+/// Configures the runtime's state directory and how it starts shims.
 #[derive(Debug, Clone)]
 pub struct RuntimeConfig {
-    /// On a real file system (containers' writable layers live here).
+    /// State directory. It must be on a regular file system, because it holds the containers' writable layers.
     pub state_dir: PathBuf,
-    /// Parent of every cgroup of this node, absolute: `/trireme` or, with
-    /// several nodes on one machine, `/trireme/node-1`.
+    /// Absolute path of the node's root cgroup: `/trireme`, or for example `/trireme/node-1` if several nodes share a
+    /// host.
     pub cgroup_root: String,
-    /// The binary that has [`crate::shim_main`].
+    /// The binary that calls [`crate::shim_main`].
     pub shim_binary: PathBuf,
-    /// Its arguments before ours.
+    /// Arguments passed to `shim_binary` before the shim subcommand.
     pub shim_args: Vec<String>,
 }
 
-/// A container that ended.
+/// Notification that a container has exited.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ContainerExit {
     pub id: String,
     pub exit: Exit,
 }
 
-/// A container whose program runs.
+/// A container whose entrypoint has started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Started {
-    /// In the host's pid namespace.
+    /// PID in the host's PID namespace.
     pub pid: u32,
     pub started_at: Timestamp,
 }
 
-/// A start slower than this is a hung mount or a hung disk.
+/// Timeout for starting a container. A slower start indicates a hung mount or disk.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
-/// An exec'd process that has not begun by then never will.
+/// Timeout for an exec'd process to start.
 const EXEC_START_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a killed container may take to be reaped: longer only when its
-/// processes hang in the kernel.
+/// Timeout for a killed container to be reaped. It is only exceeded if processes are stuck in the kernel.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Exits a slow subscriber may fall behind before it must call `list`.
+/// Number of exit notifications that a subscriber can lag behind before it must call `list`.
 const EXIT_QUEUE: usize = 1024;
 pub(crate) const CONTAINERS_DIR: &str = "containers";
 
-/// Cheap to clone; must live inside a tokio runtime.
+/// Handle to the container runtime. It is cheap to clone and must be used within a tokio runtime.
 #[derive(Clone)]
 pub struct Runtime {
     inner: Arc<Inner>,
@@ -76,15 +75,15 @@ pub struct Runtime {
 struct Inner {
     config: RuntimeConfig,
     exits: broadcast::Sender<ContainerExit>,
-    /// Containers not yet deleted whose exit this process has seen or awaits.
+    /// Exit watchers of the containers that have not been deleted, by container ID.
     watchers: Mutex<BTreeMap<String, watch::Receiver<Option<Exit>>>>,
-    /// Until when processes are expected to change their control groups; none where nobody sees to it.
+    /// Deadline of the cgroup migration warm-up, or `None` if no warm-up task is running.
     warmup_deadline: Mutex<Option<Instant>>,
 }
 
 impl Runtime {
-    /// Opens the state directory and takes over every container found there:
-    /// running ones are watched, ended ones wait for `list`.
+    /// Opens the state directory and adopts every container in it. Running containers are watched, and exited ones are
+    /// reported by `list`.
     pub fn open(config: RuntimeConfig) -> BoxFuture<'static, Result<Self, ContainerError>> {
         Box::pin(async move {
             let containers = config.state_dir.join(CONTAINERS_DIR);
@@ -110,13 +109,13 @@ impl Runtime {
         &self.inner.config
     }
 
-    /// Containers that end from now on. After `Lagged`, call `list`.
+    /// Subscribes to future container exits. After a `Lagged` error, call `list`.
     pub fn exits(&self) -> broadcast::Receiver<ContainerExit> {
         self.inner.exits.subscribe()
     }
 
     fn watchers(&self) -> MutexGuard<'_, BTreeMap<String, watch::Receiver<Option<Exit>>>> {
-        // A panic while holding it leaves the map as it was.
+        // Ignore poisoning, because a panic cannot leave the map inconsistent.
         self.inner
             .watchers
             .lock()
@@ -149,7 +148,7 @@ impl Runtime {
         let spec = read_json::<ContainerSpec>(&directory.join(SPEC_FILE))?;
         let has_shim = spec.is_some() && shim_was_started(&directory, START_TIMEOUT).await;
         let Some(spec) = spec.filter(|_| has_shim) else {
-            // Its creation was interrupted before anything was started.
+            // Creation was interrupted before a shim was started.
             return fs::remove_dir_all(&directory)
                 .map_err(|e| ContainerError::io("remove", &directory, e));
         };
@@ -165,7 +164,7 @@ impl Runtime {
         Ok(())
     }
 
-    /// From now on its end can be waited for.
+    /// Registers the container so that `wait` can wait for its exit.
     fn register_exit_watcher(&self, id: &str) -> watch::Sender<Option<Exit>> {
         let (sender, receiver) = watch::channel(None);
         self.watchers().insert(id.to_string(), receiver);
@@ -181,7 +180,7 @@ impl Runtime {
             let exit = tokio::task::spawn_blocking(move || read_exit(&directory, &spec))
                 .await
                 .unwrap_or_else(|e| lost_exit(&id, &e.to_string(), None));
-            // Nobody listening is fine: the exit is on disk.
+            // Having no receivers is fine, because the exit is recorded on disk.
             let _ = sender.send(Some(exit.clone()));
             let _ = exits.send(ContainerExit { id, exit });
         });
@@ -199,9 +198,8 @@ impl Runtime {
         command
     }
 
-    /// Makes the container and starts its program. On an error nothing is left
-    /// behind but the log file. Cancelling does not stop it: the container then
-    /// turns up in `list`, watched like any other.
+    /// Creates the container and starts its entrypoint. On error, only the log file remains. Cancelling the future does
+    /// not stop the start: the container then appears in `list` and is watched as usual.
     pub fn create_and_start<'a>(
         &'a self,
         spec: &'a ContainerSpec,
@@ -249,11 +247,12 @@ impl Runtime {
         let log_path = directory.join(SHIM_LOG);
         let log =
             fs::File::create(&log_path).map_err(|e| ContainerError::io("create", &log_path, e))?;
-        // The shim inherits the lock, by which our successor knows of it before it has named itself.
+        // The shim inherits this lock, which lets a restarted agent detect the shim before it has written `shim.json`.
         log.lock()
             .map_err(|e| ContainerError::io("lock", &log_path, e))?;
         let path = directory.display().to_string();
-        // The shim writes that it runs before we hear of it: whoever reads that may wait for its end, or kill it.
+        // Register before spawning. The shim writes its state file before it replies, so another task may already call
+        // `wait` or `kill`.
         let sender = self.register_exit_watcher(&spec.id);
         let child = self
             .shim_command(
@@ -321,7 +320,7 @@ impl Runtime {
         }
     }
 
-    /// Every container with a state directory, by id.
+    /// Returns the status of every container that has a state directory, sorted by ID.
     pub fn list(&self) -> Result<Vec<ContainerStatus>, ContainerError> {
         let mut list = Vec::new();
         for id in self.ids()? {
@@ -332,7 +331,7 @@ impl Runtime {
         Ok(list)
     }
 
-    /// One container; `None` when there is none of this id.
+    /// Returns the status of a container, or `None` if it does not exist.
     pub fn status(&self, id: &str) -> Result<Option<ContainerStatus>, ContainerError> {
         let directory = self.directory(id);
         let Some(spec) = read_json::<ContainerSpec>(&directory.join(SPEC_FILE))? else {
@@ -355,14 +354,13 @@ impl Runtime {
         }))
     }
 
-    /// What a container changed in its root, as an overlay's upper directory
-    /// has it; there until `delete`.
+    /// Returns the OverlayFS upper directory, which holds the container's changes to its rootfs. It exists until
+    /// `delete` is called.
     pub fn upper_dir(&self, id: &str) -> PathBuf {
         self.directory(id).join("upper")
     }
 
-    /// Waits for the container's end; at once where it has ended. May be
-    /// cancelled and called again.
+    /// Waits for the container to exit, returning immediately if it already has. Cancel-safe.
     pub fn wait<'a>(&'a self, id: &'a str) -> BoxFuture<'a, Result<Exit, ContainerError>> {
         Box::pin(async move {
             let receiver = self.watchers().get(id).cloned();
@@ -381,7 +379,7 @@ impl Runtime {
         })
     }
 
-    /// Signals the container's first process. Ended already is `NotRunning`.
+    /// Sends a signal to the container's init process. Returns `NotRunning` if it has already exited.
     pub fn signal(&self, id: &str, signal: i32) -> Result<(), ContainerError> {
         let state = self.running(id)?;
         let not_running = || ContainerError::NotRunning { id: id.to_string() };
@@ -397,8 +395,8 @@ impl Runtime {
         }
     }
 
-    /// SIGKILL to the first process and everything in the container's cgroup;
-    /// returns its exit.
+    /// Sends SIGKILL to the init process and all other processes in the container's cgroup, and returns the exit
+    /// status.
     pub fn kill<'a>(&'a self, id: &'a str) -> BoxFuture<'a, Result<Exit, ContainerError>> {
         Box::pin(async move {
             let spec = self.spec(id)?;
@@ -419,8 +417,8 @@ impl Runtime {
         })
     }
 
-    /// Kills it if need be and removes everything but its log. Deleting what
-    /// does not exist is no error.
+    /// Kills the container if it is running and removes everything except its log. Succeeds if the container does not
+    /// exist.
     pub fn delete<'a>(&'a self, id: &'a str) -> BoxFuture<'a, Result<(), ContainerError>> {
         Box::pin(async move {
             let spec = match self.spec(id) {
@@ -442,7 +440,7 @@ impl Runtime {
         })
     }
 
-    /// Removes cgroup and state directory; the shim has ended.
+    /// Removes the container's cgroup and state directory. The shim must have exited.
     async fn clean_up(&self, spec: &ContainerSpec) -> Result<(), ContainerError> {
         let directory = self.directory(&spec.id);
         let cgroup = Cgroup::new(spec.cgroup_path());
@@ -461,13 +459,13 @@ impl Runtime {
         .unwrap_or_else(|e| Err(ContainerError::shim(&spec.id, "deleting the container", e)))
     }
 
-    /// Resource use now.
+    /// Returns the container's current resource usage.
     pub fn stats(&self, id: &str) -> Result<Stats, ContainerError> {
         let spec = self.spec(id)?;
         Cgroup::new(spec.cgroup_path()).stats()
     }
 
-    /// Joins the container's standard streams. Several clients may.
+    /// Attaches to the container's standard streams. Several clients can be attached at once.
     pub fn attach<'a>(
         &'a self,
         id: &'a str,
@@ -479,7 +477,7 @@ impl Runtime {
         })
     }
 
-    /// Starts a further process in a running container.
+    /// Starts an additional process in a running container.
     pub fn exec<'a>(
         &'a self,
         id: &'a str,
@@ -517,7 +515,7 @@ impl Runtime {
             let pipes = Pipes::send(&control, exec).map_err(failed)?;
             let reply =
                 tokio::time::timeout(EXEC_START_TIMEOUT, control.receive::<HelperReply>()).await;
-            // The helper removes it once read; it may have died before.
+            // The helper has read the exec spec by now, or has exited.
             let _ = fs::remove_file(&request_path);
             match reply {
                 Ok(Ok(Some((HelperReply::Started { pid }, mut descriptors)))) => {
@@ -553,7 +551,7 @@ impl Runtime {
                 }
                 Ok(Err(e)) => Err(failed(e)),
                 Err(_) => {
-                    // Also closes the socket, upon which the helper gives up.
+                    // Returning also closes the control socket, which makes the helper abort.
                     let _ = helper.start_kill();
                     Err(ContainerError::Timeout {
                         operation: "starting a command".to_string(),
@@ -564,9 +562,8 @@ impl Runtime {
         })
     }
 
-    /// Runs a command to its end, for exec probes and lifecycle hooks: at most
-    /// `output_limit_bytes` of its output are kept; when `timeout` has passed
-    /// it is killed and the error is `Timeout`.
+    /// Runs a command to completion, for exec probes and lifecycle hooks. Keeps at most `output_limit_bytes` of output.
+    /// If `timeout` expires, kills the command and returns `Timeout`.
     pub fn exec_collect<'a>(
         &'a self,
         id: &'a str,
@@ -598,7 +595,7 @@ impl Runtime {
     }
 }
 
-/// Unique within this process and among its successors on one state directory.
+/// Returns a file name suffix that is unique within this process and across agent restarts.
 fn unique_suffix() -> String {
     use std::sync::atomic::{AtomicU64, Ordering};
     static NEXT: AtomicU64 = AtomicU64::new(0);

@@ -1,7 +1,7 @@
-//! A pod's shared surroundings: ipc and uts namespaces kept as bind-mounted
-//! files, `/dev/shm`, the pod's cgroup, and where asked a shared pid
-//! namespace. There is no pause process, except that a shared pid namespace
-//! needs a first process to live.
+//! Pod sandbox: the resources that a pod's containers share. These are the IPC and UTS namespaces (pinned by bind
+//! mounts), `/dev/shm`, the pod cgroup and, optionally, a shared PID namespace.
+//!
+//! There is no pause container. Only a shared PID namespace needs an init process to keep it alive.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -25,33 +25,33 @@ use crate::runtime::Runtime;
 use crate::spec::{Namespaces, PidNamespace, Users, validate_id};
 use crate::state::{read_json, write_json};
 
-/// What a pod's sandbox is to be.
+/// Configuration of a pod sandbox.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct SandboxSpec {
     pub pod_uid: String,
     pub hostname: String,
     pub qos: Qos,
-    /// Of the whole pod.
+    /// Pod-level resource limits.
     pub limits: Limits,
     pub host_network: bool,
     pub host_ipc: bool,
     pub host_pid: bool,
     pub share_process_namespace: bool,
-    /// Of the pod's ipc and uts namespaces (`kernel.shm*`, `kernel.msg*`,
-    /// `kernel.sem`, `fs.mqueue.*`); `net.*` are set by each container.
+    /// The pod's sysctls. The sandbox sets those of the IPC and UTS namespaces (`kernel.shm*`, `kernel.msg*`,
+    /// `kernel.sem`, `fs.mqueue.*`), and each container sets `net.*`.
     pub sysctls: BTreeMap<String, String>,
-    /// The first of the host's users and groups that the pod's own are; `None`: the pod has the host's.
+    /// First host UID and GID of the pod's user namespace mapping, or `None` if the pod uses the host's user namespace.
     #[serde(default)]
     pub first_user: Option<u32>,
 }
 
-/// A pod's sandbox as it exists on this node.
+/// A pod sandbox that has been created on this node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct PodSandbox {
     pub spec: SandboxSpec,
-    /// For `ContainerSpec::cgroup_parent`.
+    /// The pod cgroup, for use as `ContainerSpec::cgroup_parent`.
     pub cgroup_parent: String,
-    /// Bind this at `/dev/shm`.
+    /// The directory to bind-mount at `/dev/shm`.
     pub shm: PathBuf,
     ipc: Option<PathBuf>,
     uts: Option<PathBuf>,
@@ -64,8 +64,8 @@ pub struct PodSandbox {
 }
 
 impl PodSandbox {
-    /// For `ContainerSpec::namespaces`. `network` is the pod's network
-    /// namespace as `trireme-network` made it; ignored under `hostNetwork`.
+    /// Returns the value for `ContainerSpec::namespaces`. `network` is the network namespace that `trireme-network`
+    /// created for the pod. It is ignored with `hostNetwork`.
     pub fn namespaces(&self, network: Option<&Path>) -> Namespaces {
         Namespaces {
             network: network
@@ -79,7 +79,8 @@ impl PodSandbox {
         }
     }
 
-    /// The network namespace that the pod's own users own: its network is to be made there.
+    /// Returns the network namespace owned by the pod's user namespace, if it has one. The pod's network must be set up
+    /// there.
     pub fn network(&self) -> Option<PathBuf> {
         let users = self.users.as_ref()?;
         Some(users.namespace.with_file_name("net"))
@@ -88,7 +89,7 @@ impl PodSandbox {
 
 const PODS_DIR: &str = "pods";
 pub(crate) const SANDBOX_FILE: &str = "sandbox.json";
-/// What container engines give `/dev/shm` by default.
+/// The conventional default size of `/dev/shm` in containers.
 const SHM_BYTES: u64 = 64 * 1024 * 1024;
 
 impl Runtime {
@@ -96,7 +97,7 @@ impl Runtime {
         self.config().state_dir.join(PODS_DIR).join(pod_uid)
     }
 
-    /// The cgroup that holds those of all pods of a class.
+    /// Returns the path of the parent cgroup for pods of a QoS class.
     pub(crate) fn qos_cgroup(&self, class: Qos) -> String {
         let root = self.config().cgroup_root.trim_end_matches('/');
         let class = match class {
@@ -107,7 +108,7 @@ impl Runtime {
         format!("{root}/pods{class}")
     }
 
-    /// Makes a pod's sandbox; an existing one is returned as it is.
+    /// Creates a pod's sandbox, or returns the existing one unchanged.
     pub fn create_sandbox<'a>(
         &'a self,
         spec: &'a SandboxSpec,
@@ -122,7 +123,7 @@ impl Runtime {
                     .unwrap_or_else(|e| {
                         Err(ContainerError::shim(uid, "creating the pod sandbox", e))
                     });
-            // Only now: the first move would keep the pod's own group from being made.
+            // Start the warm-up only now, because its first migration would block the creation of the pod cgroup.
             self.warm_cgroup_migration();
             created
         })
@@ -144,8 +145,8 @@ impl Runtime {
         })
     }
 
-    /// Every sandbox recorded on this node. One whose `stands` is false is of
-    /// before a reboot: remove it.
+    /// Returns every sandbox recorded on this node. If `is_intact` is false for one, it predates a reboot and the
+    /// caller should remove it.
     pub fn sandboxes(&self) -> Result<Vec<PodSandbox>, ContainerError> {
         let root = self.config().state_dir.join(PODS_DIR);
         let entries = match fs::read_dir(&root) {
@@ -158,7 +159,7 @@ impl Runtime {
             if let Some(sandbox) = read_json::<PodSandbox>(&entry.path().join(SANDBOX_FILE))? {
                 list.push(sandbox);
             } else if let Some(uid) = entry.file_name().to_str() {
-                // Its creation was interrupted.
+                // Sandbox creation was interrupted.
                 self.remove_sandbox_blocking(uid)?;
             }
         }
@@ -188,7 +189,8 @@ impl Runtime {
         });
         match created {
             Ok(sandbox) => Ok(sandbox),
-            // Also one that could not be written down, as on a full disk: the next try begins anew.
+            // Also clean up if only the state file could not be written, for example on a full disk, so that a retry
+            // starts from scratch.
             Err(error) => {
                 if let Err(cleanup) = self.remove_sandbox_blocking(&spec.pod_uid) {
                     tracing::warn!(pod = spec.pod_uid, %cleanup, "failed to clean up a partially created pod sandbox");
@@ -209,7 +211,7 @@ impl Runtime {
         cgroup.apply(&spec.limits)?;
         cpu_weight::update_qos_weight(&Cgroup::new(class), spec.qos)?;
         let ipc = (!spec.host_ipc).then(|| directory.join("ipc"));
-        // The host's name is the pod's under hostNetwork, as in Kubernetes.
+        // As in Kubernetes, a `hostNetwork` pod shares the host's UTS namespace.
         let uts = (!spec.host_network).then(|| directory.join("uts"));
         let users = spec.first_user.map(|first| Users {
             namespace: directory.join("user"),
@@ -259,7 +261,7 @@ impl Runtime {
         })
     }
 
-    /// Starts process 1 of a shared pid namespace: it does nothing but reap.
+    /// Starts PID 1 of a shared PID namespace. It only reaps zombies.
     fn start_pid_init(
         &self,
         pod: &Cgroup,
@@ -272,14 +274,14 @@ impl Runtime {
         cgroup.create()?;
         let mut arguments = vec!["pid-init".to_string(), cgroup.path().to_string()];
         arguments.extend(users.map(|users| users.namespace.display().to_string()));
-        // It forks: the namespace's first process lives on.
+        // The helper forks and exits, leaving the namespace's init process running.
         self.run_helper(&arguments)
             .map_err(failed)?
             .and_then(|packet| serde_json::from_slice::<ProcessIdentity>(&packet).ok())
             .ok_or_else(|| failed(std::io::Error::other("no reply from the init process")))
     }
 
-    /// Runs one of the shim's subcommands to its end; answers the packet that it has sent.
+    /// Runs a shim subcommand to completion and returns the packet that it sent.
     pub(crate) fn run_helper(&self, arguments: &[String]) -> std::io::Result<Option<Vec<u8>>> {
         let (near, far) = control::pair()?;
         let mut child = Command::new(&self.config().shim_binary)
@@ -304,11 +306,11 @@ impl Runtime {
             .and_then(|s| s.pid_init)
             .and_then(|p| p.open())
         {
-            // Takes the whole pid namespace with it.
+            // Killing PID 1 kills every process in the namespace.
             let _ = process::pidfd_send_signal(&pidfd, libc::SIGKILL);
         }
         for name in ["ipc", "uts", "pid", "net", "user", "shm"] {
-            // Not mounted, or not there: nothing to undo.
+            // Ignore errors, because the path may not exist or not be mounted.
             let _ = umount2(&directory.join(name), MntFlags::MNT_DETACH);
         }
         for qos in [Qos::Guaranteed, Qos::Burstable, Qos::BestEffort] {
@@ -328,15 +330,14 @@ impl Runtime {
         }
     }
 
-    /// Removes this node's cgroups, when no container is left: the last step
-    /// of taking a node down.
+    /// Removes the node's cgroups as the last step of node teardown. No containers may remain.
     pub fn remove_cgroups(&self) -> Result<(), ContainerError> {
         Cgroup::new(self.config().cgroup_root.clone()).remove()
     }
 }
 
 impl PodSandbox {
-    /// Whether its namespaces and mounts still exist.
+    /// Returns true if the sandbox's namespaces and mounts still exist.
     pub fn is_intact(&self) -> bool {
         let pid = match &self.pid {
             PidNamespace::Shared(path) => Some(path),
@@ -349,18 +350,18 @@ impl PodSandbox {
         self.boot_id == process::boot_id()
             && self.pid_init.is_none_or(|p| p.is_alive())
             && pinned.all(|path| has_fs_type(path, NSFS_MAGIC))
-            // Without an ipc namespace it is the host's.
+            // With `hostIPC`, `shm` is the host's `/dev/shm` and is not checked.
             && (self.ipc.is_none() || has_fs_type(&self.shm, TMPFS_MAGIC))
     }
 }
 
-/// Whether a path is on a file system of this type: where something was mounted that has been unmounted since, what lies
-/// below it shows.
+/// Returns true if `path` is on a file system of type `magic`. This detects unmounted mount points, which report the
+/// underlying file system.
 fn has_fs_type(path: &Path, magic: FsType) -> bool {
     statfs(path).is_ok_and(|found| found.filesystem_type() == magic)
 }
 
-/// Unshares on a throwaway thread and keeps the new namespaces by bind mounts.
+/// Creates the namespaces on a temporary thread and pins them with bind mounts.
 fn pin_namespaces(
     ipc: Option<&Path>,
     uts: Option<&Path>,
@@ -403,14 +404,14 @@ fn pin_namespaces(
     })
 }
 
-/// In the uts namespace that the calling thread is in.
+/// Sets the hostname in the calling thread's UTS namespace.
 pub(crate) fn set_hostname(spec: &SandboxSpec) -> Result<(), ContainerError> {
     let name = &spec.hostname;
     nix::unistd::sethostname(name)
         .map_err(|e| ContainerError::create(format!("failed to set hostname {name:?}: {e}")))
 }
 
-/// In the ipc namespace that the calling thread is in.
+/// Sets the pod's sysctls, except `net.*`, in the calling thread's namespaces.
 pub(crate) fn set_sysctls(spec: &SandboxSpec) -> Result<(), ContainerError> {
     for (name, value) in &spec.sysctls {
         if name.starts_with("net.") {

@@ -1,9 +1,8 @@
-//! Which system calls a container may make (`securityContext.seccompProfile`).
+//! Seccomp profiles (`securityContext.seccompProfile`).
 //!
-//! The runtime's own profile refuses what reaches past a container's namespaces into the kernel
-//! they all share, unless a capability that the container has is meant for just that (see
-//! capabilities(7)). What the installed libseccomp does not know answers ENOSYS, so that
-//! programs fall back to what they did before that call existed.
+//! The `RuntimeDefault` profile denies syscalls that affect kernel state outside the container's namespaces, unless the
+//! container has the capability that governs them (see capabilities(7)). Syscalls unknown to the installed libseccomp
+//! return `ENOSYS`, so that applications fall back to older ones.
 
 use std::path::Path;
 
@@ -13,9 +12,10 @@ use serde_json::{Value, json};
 use crate::error::ContainerError;
 use crate::spec::Seccomp;
 
-/// Calls that a capability opens, each by any that names it; those of an empty name stay closed.
+/// Restricted syscalls, by the capability that allows them. A syscall listed under several capabilities needs only one
+/// of them. Those under the empty name are always denied.
 const RESTRICTED_SYSCALLS: &[(&str, &[&str])] = &[
-    // Keys, pages and rings of the kernel belong to no namespace; the rest is of kernels long gone.
+    // Keyrings, page migration and io_uring are not namespaced. Most of the other syscalls are obsolete.
     (
         "",
         &[
@@ -103,14 +103,15 @@ const RESTRICTED_SYSCALLS: &[(&str, &[&str])] = &[
     ("CAP_SYSLOG", &["syslog"]),
 ];
 
-/// Numbers above this are no system call on any of our architectures.
+/// Upper bound on syscall numbers for all supported architectures.
 const MAX_SYSCALL_NUMBER: i32 = 1024;
-/// CLONE_NEWNS, CGROUP, UTS, IPC, USER, PID and NET: a new namespace of any kind.
+/// All `clone` flags that create a namespace: `CLONE_NEWNS`, `CGROUP`, `UTS`, `IPC`, `USER`, `PID` and `NET`.
 const NEW_NAMESPACES: u64 = 0x7e02_0000;
-/// Linux, BSD-like and 32-bit Linux, and the question which it is.
+/// Allowed arguments of `personality(2)`: `PER_LINUX` and `PER_LINUX32`, each with or without `UNAME26`, and
+/// `0xffffffff`, which queries the current value.
 const PERSONALITIES: [u64; 5] = [0, 8, 0x2_0000, 0x2_0008, 0xffff_ffff];
 
-/// `linux.seccomp` for a container with these capabilities; none if nothing is filtered.
+/// Returns the OCI `linux.seccomp` section for a container with the given capabilities, or `None` if it is unconfined.
 pub(crate) fn filter(
     wanted: &Seccomp,
     capabilities: &[String],
@@ -138,7 +139,8 @@ fn runtime_default(capabilities: &[String]) -> Value {
     denied.sort_unstable();
     denied.dedup();
     let may_make_namespaces = has("CAP_SYS_ADMIN");
-    // Allowed by their arguments; clone3's are in memory, where no filter sees them.
+    // These syscalls are allowed depending on their arguments. `clone3` passes its arguments in memory, which seccomp
+    // cannot inspect.
     let mut conditional = vec!["personality", "socket"];
     if !may_make_namespaces {
         conditional.extend(["clone", "clone3"]);
@@ -156,7 +158,7 @@ fn runtime_default(capabilities: &[String]) -> Value {
     let mut rules = vec![
         json!({"names": allowed, "action": "SCMP_ACT_ALLOW"}),
         json!({"names": denied, "action": "SCMP_ACT_ERRNO", "errnoRet": libc::EPERM}),
-        // The kernel's ciphers and the hypervisor's sockets know no network namespace.
+        // Deny `AF_ALG` and `AF_VSOCK`, which are not isolated by network namespaces.
         allow("socket", "SCMP_CMP_LT", alg, 0),
         allow("socket", "SCMP_CMP_EQ", alg + 1, 0),
         allow("socket", "SCMP_CMP_GT", vsock, 0),
@@ -178,7 +180,7 @@ fn runtime_default(capabilities: &[String]) -> Value {
     })
 }
 
-/// A profile from the node's disk, in the runtime specification's form.
+/// Loads a `Localhost` profile, in OCI runtime spec format, from the node's disk.
 fn load_localhost_profile(path: &Path) -> Result<Value, ContainerError> {
     let load_error = |cause: &dyn std::fmt::Display| {
         ContainerError::create(format!("cannot load seccomp profile {path:?}: {cause}"))
@@ -194,7 +196,7 @@ fn load_localhost_profile(path: &Path) -> Result<Value, ContainerError> {
     Ok(profile)
 }
 
-/// libcontainer 0.7 takes a masked comparison's value for its mask and the other way round.
+/// Swaps the value and mask of `SCMP_CMP_MASKED_EQ` conditions, because libcontainer 0.7 reads them in reverse order.
 fn swap_mask_operands(mut rule: Value) -> Value {
     for condition in rule["args"].as_array_mut().into_iter().flatten() {
         if condition["op"] == "SCMP_CMP_MASKED_EQ" {
@@ -206,7 +208,7 @@ fn swap_mask_operands(mut rule: Value) -> Value {
     rule
 }
 
-/// The machine's own architecture and those whose programs it runs too.
+/// Returns the native architecture and the compatible architectures whose binaries it can run.
 fn architectures() -> (Vec<&'static str>, Vec<ScmpArch>) {
     if cfg!(target_arch = "x86_64") {
         (
@@ -223,7 +225,7 @@ fn architectures() -> (Vec<&'static str>, Vec<ScmpArch>) {
     }
 }
 
-/// Every system call that the installed libseccomp has a name for.
+/// Returns the names of all syscalls that the installed libseccomp knows.
 fn known_syscalls(architectures: &[ScmpArch]) -> Vec<String> {
     let mut names: Vec<String> = architectures
         .iter()

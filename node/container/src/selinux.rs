@@ -1,5 +1,5 @@
-//! Labels of SELinux for a container's processes and mounts. libcontainer gives none to processes, and would give that of
-//! mounts to file systems that take none.
+//! SELinux labels for container processes and mounts. These are applied here because libcontainer does not label
+//! processes, and would apply the mount label to file systems that do not support it.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -11,14 +11,14 @@ use rustix::fs::{FsWord, Mode, OFlags, PROC_SUPER_MAGIC, ResolveFlags, XattrFlag
 use crate::error::ContainerError;
 use crate::spec::ContainerSpec;
 
-/// Where a file has its label.
+/// The extended attribute that holds a file's SELinux label.
 pub const LABEL_ATTRIBUTE: &str = "security.selinux";
 const PROC_ROOT_INODE: u64 = 1;
 const MQUEUE_MAGIC: FsWord = 0x1980_0202;
 const MQUEUE_PATH: &str = "/dev/mqueue";
 
-/// The next program of this process runs with the label. `/proc` is the container's by now: nothing that is mounted there
-/// may swallow what is written.
+/// Sets the SELinux label for this process's next `execve`. `/proc` is already the container's at this point, so the
+/// path is verified to keep a mount there from intercepting the write.
 pub(crate) fn set_exec_label(label: &str) -> io::Result<()> {
     let proc = directory("/proc")?;
     if rustix::fs::fstatfs(&proc)?.f_type != PROC_SUPER_MAGIC
@@ -31,8 +31,8 @@ pub(crate) fn set_exec_label(label: &str) -> io::Result<()> {
     File::from(file).write_all(label.as_bytes())
 }
 
-/// Labels the directory of the pod's message queues, while the container's first process waits to be started. The kernel has
-/// mounted it with the namespace, so it takes no options.
+/// Labels the pod's `/dev/mqueue` while the container's init process waits to be started. The kernel mounts it together
+/// with the IPC namespace, so it does not accept mount options.
 pub(crate) fn label_mqueue(spec: &ContainerSpec, pid: i32) -> Result<(), ContainerError> {
     let mut volumes = spec.mounts.iter();
     let is_own = spec.namespaces.ipc.is_some()

@@ -1,4 +1,4 @@
-//! What a container is to be: the agent's order to the runtime.
+//! Container specification that the agent passes to the runtime.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -8,26 +8,23 @@ use serde::{Deserialize, Serialize};
 use crate::cgroup::Limits;
 use crate::error::ContainerError;
 
-/// A container's complete description. It is kept in the state directory, so
-/// a restarted agent gets back exactly what it ordered.
+/// The complete specification of a container. It is persisted in the state directory, so a restarted agent gets it back
+/// unchanged.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ContainerSpec {
-    /// Unique among all containers of the node, ever: letters, digits, `-`,
-    /// `_`, `.`, at most 120 bytes.
+    /// Container ID, never reused on this node. At most 120 bytes of letters, digits, `-`, `_` and `.`.
     pub id: String,
-    /// Free text for the agent (pod uid, namespace, name, attempt, spec hash):
-    /// returned unchanged by `list`.
+    /// Opaque labels for the agent (pod UID, namespace, name, attempt, spec hash), returned unchanged by `list`.
     #[serde(default)]
     pub labels: BTreeMap<String, String>,
-    /// Layer directories, the base first, as `trireme-image` returns them.
+    /// Layer directories, base layer first, as returned by `trireme-image`.
     pub layers: Vec<PathBuf>,
     pub namespaces: Namespaces,
-    /// The pod's cgroup, from `PodSandbox::cgroup_parent`; the container's is
-    /// one below it.
+    /// The pod cgroup, from `PodSandbox::cgroup_parent`. The container's cgroup is its direct child.
     pub cgroup_parent: String,
     pub args: Vec<String>,
     pub env: Vec<(String, String)>,
-    /// Absolute; made when the image lacks it. Empty means `/`.
+    /// Absolute working directory, created if the image lacks it. Empty means `/`.
     #[serde(default)]
     pub cwd: PathBuf,
     #[serde(default)]
@@ -48,22 +45,22 @@ pub struct ContainerSpec {
     pub hooks: Vec<Hook>,
     #[serde(default)]
     pub limits: Limits,
-    /// -1000..=1000, by the pod's QoS class.
+    /// OOM score adjustment in `-1000..=1000`, derived from the pod's QoS class.
     #[serde(default)]
     pub oom_score_adj: i32,
     #[serde(default)]
     pub tty: bool,
     #[serde(default)]
     pub stdin: bool,
-    /// Close stdin for good when the first attached client closes its side.
+    /// Closes stdin permanently when the first attached client closes its side.
     #[serde(default)]
     pub stdin_once: bool,
-    /// `procMount: Unmasked` when true.
+    /// True for `procMount: Unmasked`.
     #[serde(default)]
     pub unmasked_proc: bool,
     #[serde(default)]
     pub seccomp: Seccomp,
-    /// A profile that is loaded on this host.
+    /// Name of an AppArmor profile that is loaded on this host.
     #[serde(default)]
     pub app_armor: Option<String>,
     #[serde(default)]
@@ -73,29 +70,30 @@ pub struct ContainerSpec {
     pub log: LogSpec,
 }
 
-/// Labels that the host's policy knows; none on a host without SELinux.
+/// SELinux labels, which must be valid in the host's policy. All are `None` on a host without SELinux.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SeLinux {
-    /// Of its processes, those of `exec` too. Without one the policy decides.
+    /// Label of the container's processes, including exec'd ones. If `None`, the policy's default applies.
     pub process: Option<String>,
-    /// Of its root, and of all else that is mounted for it alone. The sources of bind mounts keep theirs.
+    /// Label of the rootfs and of other file systems mounted only for this container. Bind mount sources keep their
+    /// labels.
     pub files: Option<String>,
-    /// Of the directory of message queues, which the pod's other containers have, too.
+    /// Label of `/dev/mqueue`, which is shared with the pod's other containers.
     pub queues: Option<String>,
 }
 
-/// Which system calls the container may make.
+/// The container's seccomp profile.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Seccomp {
     #[default]
     Unconfined,
-    /// All but those that reach past the container's namespaces.
+    /// Allows all syscalls except those that affect state outside the container's namespaces.
     RuntimeDefault,
-    /// A profile file of the node, in the runtime specification's form.
+    /// A profile file on the node, in OCI runtime spec format.
     Localhost(PathBuf),
 }
 
-/// Paths of the namespaces to join; `None` is the host's.
+/// Paths of the namespaces to join. `None` selects the host's namespace.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Namespaces {
     pub network: Option<PathBuf>,
@@ -103,15 +101,15 @@ pub struct Namespaces {
     pub uts: Option<PathBuf>,
     #[serde(default)]
     pub pid: PidNamespace,
-    /// The pod's users where they are not the host's. The namespaces above then belong to them.
+    /// The pod's user namespace, if it has one. It then owns the other namespaces.
     #[serde(default)]
     pub users: Option<Users>,
 }
 
-/// How many users and groups a pod has of its own: as with the kubelet.
+/// Number of UIDs and GIDs mapped into a pod's user namespace, the same as in the kubelet.
 pub const USERNS_ID_COUNT: u32 = 65_536;
 
-/// Users and groups of a pod's own: 0 to 65,535 in it are `first` and those that follow for the host.
+/// A pod's user namespace. IDs 0 to 65,535 inside it map to the host IDs that start at `first`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Users {
     pub namespace: PathBuf,
@@ -120,12 +118,12 @@ pub struct Users {
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub enum PidNamespace {
-    /// The container's process is process 1 of its own.
+    /// The container has its own PID namespace, in which its entrypoint is PID 1.
     #[default]
     Private,
-    /// `hostPID`.
+    /// The host's PID namespace (`hostPID`).
     Host,
-    /// `shareProcessNamespace`: `PodSandbox::pid_namespace`.
+    /// The pod sandbox's PID namespace (`shareProcessNamespace`).
     Shared(PathBuf),
 }
 
@@ -137,8 +135,8 @@ pub struct User {
     pub supplemental_gids: Vec<u32>,
 }
 
-/// Added to and dropped from [`DEFAULT_CAPABILITIES`]; names with or without
-/// `CAP_`, in any case, or `ALL`.
+/// Capabilities to add to and drop from [`DEFAULT_CAPABILITIES`]. Names are case-insensitive, may omit the `CAP_`
+/// prefix, and include `ALL`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Capabilities {
     #[serde(default)]
@@ -154,7 +152,7 @@ pub struct Mount {
     pub source: MountSource,
     #[serde(default)]
     pub read_only: bool,
-    /// What is mounted below it as well.
+    /// Makes submounts read-only as well.
     #[serde(default)]
     pub recursive_read_only: bool,
     #[serde(default)]
@@ -163,9 +161,8 @@ pub struct Mount {
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum MountSource {
-    /// A file or directory of the host. `sub_path` is resolved beneath it
-    /// without ever leaving it, whatever symlinks the volume holds, and made
-    /// as a directory when missing.
+    /// A host file or directory. `sub_path` is resolved without escaping `path`, regardless of symlinks in the volume,
+    /// and is created as a directory if missing.
     Bind {
         path: PathBuf,
         sub_path: Option<PathBuf>,
@@ -174,10 +171,10 @@ pub enum MountSource {
         size_bytes: Option<u64>,
         mode: u32,
     },
-    /// What the image has at the destination, made as a directory when missing; writable also
-    /// where the root is not.
+    /// The image's own content at the destination, created as a directory if missing. It is writable even if the rootfs
+    /// is read-only.
     Image,
-    /// The files of another image, or those at `sub_path` in it; the base first.
+    /// An image volume: the layers of another image (base layer first), optionally restricted to `sub_path`.
     Layers {
         layers: Vec<PathBuf>,
         sub_path: Option<PathBuf>,
@@ -189,12 +186,12 @@ pub enum Propagation {
     #[default]
     None,
     HostToContainer,
-    /// What the container mounts in it stays on the host, also after the container's end. The
-    /// source must lie on a shared mount: see [`crate::share`].
+    /// Mounts made by the container propagate to the host and persist after it exits. The source must be on a shared
+    /// mount: see [`crate::share`].
     Bidirectional,
 }
 
-/// A program that is run at a step of the container's start, as the runtime specification describes.
+/// An OCI hook: an executable that runs at a given step of container startup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Hook {
@@ -203,7 +200,7 @@ pub struct Hook {
     pub path: PathBuf,
     pub args: Option<Vec<String>>,
     pub env: Option<Vec<String>>,
-    /// Seconds.
+    /// Timeout in seconds.
     pub timeout: Option<u32>,
 }
 
@@ -217,7 +214,7 @@ impl Hook {
     ];
 }
 
-/// A device node of the host made available inside.
+/// A host device node that is exposed to the container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Device {
     pub host_path: PathBuf,
@@ -228,16 +225,16 @@ pub struct Device {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogSpec {
-    /// The current file; rotated ones are `path.1` (newest) … `path.N-1`.
+    /// Path of the current log file. Rotated files are named `path.1` (newest) to `path.N-1`.
     pub path: PathBuf,
     #[serde(default = "LogSpec::default_max_bytes")]
     pub max_bytes: u64,
-    /// Including the current one.
+    /// Maximum number of log files, including the current one.
     #[serde(default = "LogSpec::default_max_files")]
     pub max_files: u32,
 }
 
-/// The kubelet's defaults, containerLogMaxSize and containerLogMaxFiles.
+/// The kubelet's defaults for `containerLogMaxSize` and `containerLogMaxFiles`.
 pub const LOG_MAX_BYTES: u64 = 10 * 1024 * 1024;
 pub const LOG_MAX_FILES: u32 = 5;
 
@@ -259,7 +256,7 @@ impl LogSpec {
     }
 }
 
-/// The set every container engine grants by default.
+/// The capabilities that container runtimes grant by default.
 pub const DEFAULT_CAPABILITIES: &[&str] = &[
     "AUDIT_WRITE",
     "CHOWN",
@@ -277,7 +274,7 @@ pub const DEFAULT_CAPABILITIES: &[&str] = &[
     "SYS_CHROOT",
 ];
 
-/// Every capability Linux knows, by its number's order.
+/// All Linux capabilities, indexed by capability number.
 const ALL_CAPABILITIES: &[&str] = &[
     "CHOWN",
     "DAC_OVERRIDE",
@@ -322,9 +319,8 @@ const ALL_CAPABILITIES: &[&str] = &[
     "CHECKPOINT_RESTORE",
 ];
 
-/// The capabilities a container ends up with, as `CAP_…` names, sorted.
-/// `drop: ALL` empties the default set before `add` applies, and a capability
-/// that is both added and dropped by name is dropped.
+/// Returns the container's capabilities as sorted `CAP_*` names. `drop: ALL` clears the default set before `add`
+/// applies. A capability that is both added and dropped by name is dropped.
 pub fn capability_names(
     capabilities: &Capabilities,
     privileged: bool,
@@ -366,7 +362,7 @@ pub fn capability_names(
     Ok(sorted_names(set.into_iter()))
 }
 
-/// The kernel's number of a `CAP_…` name.
+/// Returns the capability number for a `CAP_*` name.
 pub(crate) fn capability_number(name: &str) -> Option<usize> {
     let bare = name.strip_prefix("CAP_")?;
     ALL_CAPABILITIES.iter().position(|c| *c == bare)
@@ -379,11 +375,11 @@ fn sorted_names(names: impl Iterator<Item = String>) -> Vec<String> {
     list
 }
 
-/// Longest id: it names a directory and a cgroup, both with a suffix.
+/// Maximum ID length. The ID is used, with a suffix, as a directory name and a cgroup name.
 const MAX_ID_BYTES: usize = 120;
 
 impl ContainerSpec {
-    /// What can be refused before anything is made.
+    /// Validates the spec before any resources are created.
     pub fn validate(&self) -> Result<(), ContainerError> {
         let invalid = |field: &str, message: &str| {
             Err(ContainerError::InvalidSpec {
@@ -445,7 +441,7 @@ impl ContainerSpec {
         Ok(())
     }
 
-    /// The container's own cgroup path.
+    /// Returns the path of the container's cgroup.
     pub fn cgroup_path(&self) -> String {
         format!("{}/{}", self.cgroup_parent.trim_end_matches('/'), self.id)
     }

@@ -1,8 +1,7 @@
-//! What is written in a container's state directory, and read back by whoever
-//! asks later.
+//! Persistent container state.
 //!
-//! `spec.json` (the order), `state.json` (shim and init, once running),
-//! `exit.json` (once it ended). Each is written whole and renamed into place.
+//! A container's state directory holds `spec.json` (the spec), `state.json` (the shim and init processes, once running)
+//! and `exit.json` (once exited). Each file is replaced atomically by rename.
 
 use std::fs;
 use std::path::Path;
@@ -18,26 +17,26 @@ pub(crate) const SPEC_FILE: &str = "spec.json";
 pub(crate) const STATE_FILE: &str = "state.json";
 pub(crate) const EXIT_FILE: &str = "exit.json";
 pub(crate) const SHIM_FILE: &str = "shim.json";
-/// The shim's standard error, locked as long as that is open.
+/// The shim's stderr. The file is locked for as long as the shim has it open.
 pub(crate) const SHIM_LOG: &str = "shim.log";
 pub(crate) const ATTACH_SOCKET: &str = "attach.sock";
 
-/// How a container ended.
+/// Exit status of a container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Exit {
-    /// The program's own code, or 128 + signal.
+    /// The process's exit code, or 128 plus the signal number.
     pub exit_code: i32,
     pub signal: Option<i32>,
-    /// The kernel killed a process of the container for want of memory.
+    /// True if the kernel OOM-killed a process of the container.
     pub oom_killed: bool,
     pub started_at: Option<Timestamp>,
     pub finished_at: Timestamp,
-    /// Set when the program never ran (`StartError`, …) or its shim was lost.
+    /// Set if the entrypoint never ran (for example `StartError`) or the shim was lost.
     #[serde(default)]
     pub error: Option<ContainerError>,
 }
 
-/// Written by the shim when the container's program runs.
+/// State that the shim writes once the container's entrypoint is running.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct RunningState {
     pub shim: ProcessIdentity,
@@ -47,7 +46,7 @@ pub(crate) struct RunningState {
 
 #[derive(Debug, Clone, PartialEq)]
 pub enum ContainerState {
-    /// The shim is at work, the program not yet started.
+    /// The shim is setting up the container, and the entrypoint has not started.
     Creating,
     Running {
         pid: u32,
@@ -56,7 +55,7 @@ pub enum ContainerState {
     Exited(Exit),
 }
 
-/// One container as found in the state directories.
+/// A container's spec and state, as read from its state directory.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ContainerStatus {
     pub id: String,
@@ -72,7 +71,7 @@ impl PartialEq for ContainerError {
 
 impl Eq for ContainerError {}
 
-/// Writes `value` beside `path` and renames it over; `durable` also syncs it.
+/// Atomically replaces `path` with `value` as JSON. If `durable` is true, also syncs it to disk.
 pub(crate) fn write_json<T: Serialize>(
     path: &Path,
     value: &T,
@@ -86,8 +85,8 @@ pub(crate) fn write_json<T: Serialize>(
     written.map_err(|e| ContainerError::io("write", path, e))
 }
 
-/// `None` where the file does not exist, or holds no record: a power cut leaves some empty. Such a one is set aside, and what
-/// it was about is taken for lost.
+/// Reads a JSON state file. Returns `None` if it is missing or corrupt, for example empty after a power loss. A corrupt
+/// file is renamed to `*.broken`, and its state is treated as lost.
 pub(crate) fn read_json<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, ContainerError> {
     let bytes = match fs::read(path) {
         Ok(bytes) => bytes,

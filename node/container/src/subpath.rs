@@ -1,5 +1,5 @@
-//! `subPath` of a volume: resolved so that no symlink in the volume, which the
-//! container may have written, leads outside it (CVE-2017-1002101).
+//! Safe resolution of a volume's `subPath`. Symlinks in the volume, which the container may have created, cannot lead
+//! outside it (CVE-2017-1002101).
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -10,25 +10,24 @@ use rustix::mount::{MoveMountFlags, OpenTreeFlags};
 
 use crate::error::ContainerError;
 
-/// Finds `sub_path` beneath `volume`, making missing directories, which belong to `owner` where that is given; answers a mount
-/// of it that is attached nowhere yet.
+/// Resolves `sub_path` within `volume` and returns a detached mount of it. Missing directories are created, owned by
+/// `owner` if set.
 pub(crate) fn clone_or_create(
     volume: &Path,
     sub_path: &Path,
     owner: Option<u32>,
 ) -> Result<OwnedFd, ContainerError> {
     let invalid = |cause: &dyn std::fmt::Display| subpath_error(volume, sub_path, cause);
-    // A user that may write to the volume may write to what is made in it, as the kubelet has it:
-    // pods that do not run as root depend on that.
+    // Like the kubelet, give new directories the volume's mode. Non-root pods depend on being able to write to them.
     let mode = rustix::fs::stat(volume)
         .map(|status| Mode::from_raw_mode(status.st_mode & 0o3777))
         .map_err(|e| invalid(&e))?;
     let found = resolve(volume, sub_path, mode, owner).map_err(|e| invalid(&e))?;
-    // The tree of exactly the file we resolved: its path is not used again.
+    // Clone from the resolved descriptor, so that the path is not resolved a second time.
     clone_tree(&found, "").map_err(|e| invalid(&e))
 }
 
-/// The same where nothing is to be made.
+/// Returns a detached mount of `sub_path` within `volume`, without creating missing directories.
 pub(crate) fn clone_existing(volume: &Path, sub_path: &Path) -> Result<OwnedFd, ContainerError> {
     rustix::fs::open(volume, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())
         .and_then(|root| open_in_root(&root, sub_path))
@@ -43,7 +42,7 @@ fn subpath_error(volume: &Path, sub_path: &Path, cause: &dyn std::fmt::Display) 
     }
 }
 
-/// The same of a file or directory as it is.
+/// Returns a detached recursive bind mount of a file or directory.
 pub(crate) fn clone_mount(path: &Path) -> Result<OwnedFd, ContainerError> {
     clone_tree(rustix::fs::CWD, path).map_err(|e| ContainerError::io("open", path, e))
 }
@@ -59,7 +58,7 @@ fn clone_tree(from: impl AsFd, path: impl rustix::path::Arg) -> Result<OwnedFd, 
     )
 }
 
-/// Mounts a tree at `target`, which is made as a file or directory to match.
+/// Attaches a detached mount at `target`, which is created as a file or directory to match.
 pub(crate) fn attach(tree: &OwnedFd, target: &Path) -> Result<(), ContainerError> {
     let failed = |e: rustix::io::Errno| ContainerError::io("mount at", target, e);
     let status = rustix::fs::fstat(tree).map_err(failed)?;
@@ -84,12 +83,12 @@ pub(crate) fn attach(tree: &OwnedFd, target: &Path) -> Result<(), ContainerError
     .map_err(failed)
 }
 
-/// Makes directories beneath `root` as `mkdir -p` would inside a chroot; they belong to `owner` where that is given.
+/// Creates directories under `root` like `mkdir -p` in a chroot, owned by `owner` if set.
 pub(crate) fn create_directories(root: &Path, path: &Path, owner: Option<u32>) -> io::Result<()> {
     resolve(root, path, Mode::from_raw_mode(0o755), owner).map(drop)
 }
 
-/// What `path` names beneath `root`; missing directories are made with exactly `mode`.
+/// Opens `path` within `root`. Missing directories are created with exactly `mode`.
 fn resolve(root: &Path, path: &Path, mode: Mode, owner: Option<u32>) -> io::Result<OwnedFd> {
     if path.components().any(|c| c == Component::ParentDir) {
         return Err(io::Error::other("must not contain '..'"));
@@ -114,7 +113,7 @@ fn resolve(root: &Path, path: &Path, mode: Mode, owner: Option<u32>) -> io::Resu
             open_in_root(&root, &created)?
         };
         match rustix::fs::mkdirat(&parent, name, mode) {
-            // Whatever this process's umask takes away.
+            // Restore any mode bits that the umask cleared.
             Ok(()) => {
                 rustix::fs::chmodat(&parent, name, mode, AtFlags::empty())?;
                 if let Some(owner) = owner {
@@ -171,7 +170,7 @@ mod tests {
         let root = volume.path().canonicalize().expect("path");
         std::os::unix::fs::symlink("/etc", root.join("absolute")).expect("link");
         std::os::unix::fs::symlink("../../../../etc", root.join("relative")).expect("link");
-        // `/etc` of the volume is made, not the host's taken.
+        // The symlinks must resolve to the volume's `etc`, not the host's `/etc`.
         std::fs::create_dir(root.join("etc")).expect("directory");
         assert!(is_inside(&root, "absolute"));
         assert!(is_inside(&root, "relative"));
@@ -196,7 +195,7 @@ mod tests {
         let volume = tempfile::tempdir().expect("directory");
         std::fs::create_dir(volume.path().join("old")).expect("directory");
         let old = std::fs::metadata(volume.path().join("old")).expect("there");
-        // No usual umask lets 0777 through.
+        // Any common umask would clear some bits of 0777.
         resolve(
             volume.path(),
             Path::new("old/new/deep"),

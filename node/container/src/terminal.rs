@@ -1,4 +1,4 @@
-//! Pseudo-terminals: the master's size, and its async form.
+//! PTY helpers: window size and async I/O on the master.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
@@ -11,7 +11,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::exec::TerminalSize;
 
-/// TIOCSWINSZ; a terminal that is gone is no error.
+/// Sets the terminal size with `TIOCSWINSZ`. Errors are ignored, because the terminal may be closed.
 pub(crate) fn set_size(master: &impl AsRawFd, size: TerminalSize) {
     let window = libc::winsize {
         ws_row: size.rows,
@@ -34,7 +34,7 @@ pub(crate) fn set_nonblocking(descriptor: RawFd) -> io::Result<()> {
     Ok(())
 }
 
-/// One direction of a terminal's master.
+/// Async reader or writer for a PTY master.
 pub(crate) struct PtyStream {
     master: AsyncFd<OwnedFd>,
 }
@@ -44,7 +44,7 @@ impl PtyStream {
         let own = master.try_clone()?;
         set_nonblocking(own.as_raw_fd())?;
         Ok(PtyStream {
-            // SAFETY: an `OwnedFd` keeps its descriptor open and the same.
+            // SAFETY: an `OwnedFd` keeps the same descriptor open for its lifetime.
             master: unsafe { AsyncFd::register(own)? },
         })
     }
@@ -75,7 +75,7 @@ impl AsyncRead for PtyStream {
                     buffer.advance(count);
                     return Poll::Ready(Ok(()));
                 }
-                // How a master says that the last slave is closed.
+                // A PTY master returns `EIO` once the last slave is closed. Treat it as EOF.
                 Ok(Err(e)) if e.raw_os_error() == Some(libc::EIO) => return Poll::Ready(Ok(())),
                 Ok(Err(e)) => return Poll::Ready(Err(e)),
                 Err(_would_block) => {}

@@ -1,4 +1,4 @@
-//! Pods whose users are not the host's.
+//! User namespaces for pods with `hostUsers: false`.
 
 use std::path::Path;
 
@@ -6,10 +6,10 @@ use crate::error::ContainerError;
 use crate::runtime::Runtime;
 use crate::sandbox::SandboxSpec;
 
-/// The first Linux that shows every file system which pods' volumes lie on with other owners, those in memory too.
+/// The first Linux version that supports ID-mapped mounts on all file systems that volumes use, including tmpfs.
 const MIN_KERNEL_VERSION: (u32, u32) = (6, 3);
 
-/// Whether pods can have users of their own here.
+/// Returns true if this host supports user namespaces for pods.
 pub fn supports_user_namespaces() -> bool {
     let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
     let max_namespaces = read("/proc/sys/user/max_user_namespaces");
@@ -24,8 +24,8 @@ fn is_supported_kernel(release: &str) -> bool {
 }
 
 impl Runtime {
-    /// Makes a user namespace, and those of a pod that belong to it, and keeps them in its directory by their kinds' names.
-    /// Only a process with one thread can enter a user namespace, so a helper does.
+    /// Creates a user namespace and the pod namespaces that it owns, and pins each in `directory` under its type name.
+    /// This runs in a helper, because only a single-threaded process can enter a user namespace.
     pub(crate) fn create_userns_namespaces(
         &self,
         spec: &SandboxSpec,

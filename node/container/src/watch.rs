@@ -1,4 +1,4 @@
-//! A shim's end, and what it means for its container.
+//! Watches shim processes and determines the container's exit status when a shim exits.
 
 use std::fs::File;
 use std::os::fd::OwnedFd;
@@ -16,14 +16,15 @@ use crate::state::{
     EXIT_FILE, Exit, RunningState, SHIM_FILE, SHIM_LOG, STATE_FILE, read_json, write_json,
 };
 
-/// The exit code where nobody saw the program end.
+/// Exit code reported if the container's real exit status was lost.
 pub(crate) const LOST_EXIT_CODE: i32 = 255;
-/// A shim names itself within milliseconds, and tells only the agent that started it.
+/// Interval for polling a starting shim. It writes `shim.json` within milliseconds, but only notifies the agent that
+/// spawned it.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 pub(crate) enum ShimProcess {
     Child(Child),
-    /// Of an earlier agent; `None` when it has ended already.
+    /// A pidfd for a shim started by a previous agent, or `None` if it has already exited.
     Adopted(Option<OwnedFd>),
 }
 
@@ -40,7 +41,7 @@ impl ShimProcess {
             ShimProcess::Adopted(None) => {}
             ShimProcess::Adopted(slot @ Some(_)) => {
                 let Some(pidfd) = slot.take() else { return };
-                // SAFETY: an `OwnedFd` keeps its descriptor open and the same.
+                // SAFETY: an `OwnedFd` keeps the same descriptor open for its lifetime.
                 if let Ok(pidfd) = unsafe { AsyncFd::register(pidfd) } {
                     let _ = pidfd.readable().await;
                 }
@@ -56,11 +57,12 @@ impl ShimProcess {
     }
 }
 
-/// Whether an earlier agent got as far as starting a shim. One that is starting is waited for until it has named itself.
+/// Returns true if a previous agent started a shim in `directory`. If the shim is still starting, waits until it has
+/// written its identity.
 pub(crate) async fn shim_was_started(directory: &Path, timeout: Duration) -> bool {
     let deadline = Instant::now() + timeout;
     loop {
-        // Before its traces are looked for: it leaves none once it has let go of the lock.
+        // Check the lock before the state files, because a shim writes no more files after releasing the lock.
         let is_locked =
             File::open(directory.join(SHIM_LOG)).is_ok_and(|log| log.try_lock().is_err());
         let state_files = [SHIM_FILE, STATE_FILE, EXIT_FILE];
@@ -74,7 +76,8 @@ pub(crate) async fn shim_was_started(directory: &Path, timeout: Duration) -> boo
     }
 }
 
-/// The exit a shim left, or, where it left none, the end of what it left.
+/// Returns the exit status that the shim recorded. If there is none, kills the container's remaining processes and
+/// records it as lost.
 pub(crate) fn read_exit(directory: &Path, spec: &ContainerSpec) -> Exit {
     let path = directory.join(EXIT_FILE);
     match read_json::<Exit>(&path) {

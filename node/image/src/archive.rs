@@ -1,4 +1,4 @@
-//! Images in files: `docker save` archives and OCI layouts, in a tar.
+//! Imports images from tar archives in `docker save` or OCI image layout format.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -17,18 +17,18 @@ use crate::reference::Reference;
 use crate::store::Inner;
 use crate::unpack;
 
-/// Manifests, indexes and configurations.
+/// Maximum size of a manifest, index or image config.
 const MAX_DOCUMENT_BYTES: u64 = 8 * 1024 * 1024;
-/// Where containerd's tools keep the full name.
+/// The annotation in which containerd's tools store the full image name.
 const NAME_ANNOTATION: &str = "io.containerd.image.name";
 const TAG_ANNOTATION: &str = "org.opencontainers.image.ref.name";
 
-/// One image of an archive, its layers already in place.
+/// An image imported from an archive. Its layers are already unpacked.
 pub(crate) struct Imported {
     pub id: String,
     pub names: Vec<Reference>,
     pub config: ConfigFile,
-    /// Digest of its manifest, where the store keeps those.
+    /// Digest of the image's manifest, if the store retains blobs.
     pub manifest: Option<String>,
 }
 
@@ -49,7 +49,8 @@ pub(crate) fn import(
     name: Option<&Reference>,
 ) -> Result<Vec<Imported>, ImageError> {
     let opened = ExtractedArchive::new(store, archive)?;
-    // Many archives have both. An index says more, but may name no image.
+    // Many archives contain both formats. Prefer the OCI index, which has more information, unless it lacks image
+    // names.
     let docker = opened.document("manifest.json")?;
     if let Some(bytes) = opened.document("index.json")?
         && (docker.is_none() || opened.all_entries_named(&bytes)?)
@@ -62,14 +63,14 @@ pub(crate) fn import(
     }
 }
 
-/// The full name that an entry of an index has; a bare tag is none.
+/// Returns the full image name in an index entry's annotations. A bare tag does not count.
 fn annotated_name(entry: &Descriptor) -> Option<&String> {
     let annotation = |name| entry.annotations.get(name);
     annotation(NAME_ANNOTATION)
         .or_else(|| annotation(TAG_ANNOTATION).filter(|tag| tag.contains(['/', ':'])))
 }
 
-/// The archive's files, in a directory that goes away with this.
+/// An archive extracted into a temporary directory, which is removed on drop.
 struct ExtractedArchive<'a> {
     store: &'a Inner,
     root: PathBuf,
@@ -78,7 +79,7 @@ struct ExtractedArchive<'a> {
 
 impl Drop for ExtractedArchive<'_> {
     fn drop(&mut self) {
-        // What stays is taken away by the next start.
+        // Any leftovers are removed at the next startup.
         let _ = fs::remove_dir_all(&self.root);
     }
 }
@@ -105,8 +106,7 @@ impl<'a> ExtractedArchive<'a> {
         }
     }
 
-    /// A file of the archive; symlinks (old `docker save` has them) stay
-    /// inside.
+    /// Opens a file of the archive. Symlinks, which older `docker save` versions write, cannot escape it.
     fn file(&self, name: &str) -> Result<File, ImageError> {
         match unpack::open_in_root(&self.root, name) {
             Ok(Some(file)) => Ok(file),
@@ -160,8 +160,8 @@ impl<'a> ExtractedArchive<'a> {
         Ok(())
     }
 
-    /// Keeps an image as the archive has it, where the store does: its configuration, its layers' files, and its manifest
-    /// or one made of these.
+    /// If the store retains blobs, stores the image's config, layer blobs and manifest, and returns the manifest
+    /// digest. A manifest is generated if the archive has none.
     fn store_blobs(
         &self,
         config: &[u8],
@@ -233,7 +233,7 @@ impl<'a> ExtractedArchive<'a> {
             let own = annotated_name(entry)
                 .map(|text| Reference::parse(text))
                 .transpose()?;
-            // Another name of the same image.
+            // This entry is an additional name for an image that was already imported.
             if let Some(same) = images.iter_mut().find(|it| it.id == manifest.config.digest) {
                 same.names.extend(own.filter(|_| name.is_none()));
                 continue;
@@ -255,7 +255,7 @@ impl<'a> ExtractedArchive<'a> {
         Ok(images)
     }
 
-    /// The manifest of the image for this machine that an entry leads to.
+    /// Returns the manifest that an index entry refers to, selecting this host's platform from a nested index.
     fn manifest(&self, entry: &Descriptor) -> Result<Vec<u8>, ImageError> {
         let read = |entry: &Descriptor| {
             let bytes = self.read(&self.blob(entry))?;
@@ -268,7 +268,7 @@ impl<'a> ExtractedArchive<'a> {
         }
     }
 
-    /// The name asked for, or the archive's own.
+    /// Returns the requested name, or else the names recorded in the archive.
     fn names(
         &self,
         own: Vec<Reference>,

@@ -1,5 +1,5 @@
-//! What a registry or an archive holds of an image, as it came: manifests, configurations, packed layers. Kept where
-//! images are pushed and exported from; a node has no use for it.
+//! Content-addressed blob store for manifests, image configs and compressed layers in their original form. It is used
+//! by stores that push and export images. Nodes do not need it.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -14,17 +14,17 @@ use crate::digest::{self, Hashing};
 use crate::error::ImageError;
 use crate::manifest::Descriptor;
 
-/// Manifests and configurations: far above any real one.
+/// Maximum size of a manifest or image config, far above any real one.
 const MAX_DOCUMENT_BYTES: u64 = 8 * 1024 * 1024;
 const LAYER_TYPE: &str = "application/vnd.oci.image.layer.v1.tar";
-/// Of gzip's nine: the next ones take twice the time for a few percent.
+/// Gzip compression level. Higher levels take twice as long for a gain of a few percent.
 pub(crate) const GZIP_LEVEL: u32 = 4;
 
 pub(crate) struct Blobs {
     root: PathBuf,
 }
 
-/// How a layer is packed, as its media type says it: by its first bytes.
+/// Detects a layer's compression from its magic bytes and returns the media type suffix.
 fn compression_suffix(start: &[u8]) -> &'static str {
     match start {
         [0x1f, 0x8b, ..] => "+gzip",
@@ -47,7 +47,7 @@ impl Blobs {
         self.path(digest).is_file()
     }
 
-    /// Takes a finished file of the same file system, whose content has this digest.
+    /// Moves a complete file, whose content has `digest`, into the store. It must be on the same file system.
     pub fn commit(&self, file: &Path, digest: &str) -> Result<(), ImageError> {
         let target = self.path(digest);
         File::open(file)
@@ -56,7 +56,8 @@ impl Blobs {
             .map_err(|e| ImageError::io("store", &target, e))
     }
 
-    /// Keeps a document; `temporary` is a name of the caller's own on the same file system.
+    /// Stores a blob and returns its digest. `temporary` is a scratch path on the same file system that only the caller
+    /// uses.
     pub fn put(&self, bytes: &[u8], temporary: &Path) -> Result<String, ImageError> {
         let digest = digest::of(bytes);
         if !self.has(&digest) {
@@ -66,8 +67,8 @@ impl Blobs {
         Ok(digest)
     }
 
-    /// Keeps a layer of an archive; answers what a manifest says of it. `pack` one that is not packed yet, if no manifest
-    /// names it as it is.
+    /// Stores a layer from an archive and returns its descriptor. If `pack` is true, an uncompressed layer is gzipped
+    /// first, which is only valid if no manifest references its digest.
     pub fn store_layer(
         &self,
         layer: File,
@@ -101,7 +102,7 @@ impl Blobs {
         Ok(bytes)
     }
 
-    /// A layer as a manifest names it; its type is what its first bytes say.
+    /// Returns the descriptor of a stored layer, with the media type detected from its magic bytes.
     pub fn layer(&self, digest: &str) -> Result<Descriptor, ImageError> {
         let path = self.path(digest);
         let failed = |e: io::Error| ImageError::io("read", &path, e);
@@ -118,7 +119,7 @@ impl Blobs {
         })
     }
 
-    /// Removes all but these; answers the bytes freed.
+    /// Removes all blobs that are not in `needed` and returns the number of bytes freed.
     pub fn sweep(&self, needed: &BTreeSet<String>) -> Result<u64, ImageError> {
         let failed = |e: io::Error| ImageError::io("prune", &self.root, e);
         let mut freed = 0;
@@ -132,12 +133,13 @@ impl Blobs {
         Ok(freed)
     }
 
-    /// Whoever brings an image holds this, so that nothing of it is swept before it has a name.
+    /// Takes the shared store lock. It is held while adding an image, so that its blobs are not pruned before it is
+    /// named.
     pub fn lock_shared(&self) -> Result<File, ImageError> {
         self.lock(FlockOperation::LockShared)
     }
 
-    /// Nobody brings an image while this is held.
+    /// Takes the exclusive store lock, which prevents images from being added. Returns `Busy` if the lock is held.
     pub fn try_lock_exclusive(&self) -> Result<File, ImageError> {
         self.lock(FlockOperation::NonBlockingLockExclusive)
             .map_err(|_| ImageError::Busy {

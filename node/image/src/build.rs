@@ -1,13 +1,13 @@
-//! Images from Dockerfiles.
+//! Dockerfile image builder.
 //!
-//! **In:** a folder with a Dockerfile, and a [`BuildExecutor`] that runs programs and hears how it goes. **Out:** an image
-//! of the store, or a [`BuildError`] that names the line.
+//! **Input:** a build context with a Dockerfile, and a [`BuildExecutor`] that runs commands and receives progress.
+//! **Output:** an image in the store, or a [`BuildError`] with the line number.
 //!
-//! Every instruction that changes files makes a layer. What it made is found again by what it was, what it was done on
-//! and the content that it was done with; the same input makes the same digests.
+//! Every instruction that changes files creates a layer. The build cache is keyed by the instruction, its parent layers
+//! and its input files. Builds are reproducible: the same input yields the same digests.
 //!
-//! Deliberately not here: running containers (a [`BuildExecutor`] does), and what only Docker's BuildKit knows of
-//! (`RUN --mount`, `ONBUILD`, addresses in `ADD`): refused by name.
+//! Out of scope: running containers, which the [`BuildExecutor`] does. `RUN --mount`, `ONBUILD` and URLs in `ADD` are
+//! unsupported and rejected with a specific error.
 
 mod cache;
 mod changes;
@@ -38,27 +38,27 @@ pub(crate) use cache::sweep as sweep_cache;
 use draft::{Draft, Layer};
 use root::Root;
 
-/// What is to be built.
+/// Options for an image build.
 #[derive(Debug, Clone, Default)]
 pub struct BuildOptions {
-    /// The folder that files are copied from.
+    /// The build context directory.
     pub context: PathBuf,
-    /// `Dockerfile` in that folder where not given.
+    /// Path of the Dockerfile. Defaults to `Dockerfile` in the build context.
     pub dockerfile: Option<PathBuf>,
-    /// Names for the image.
+    /// Tags to apply to the image.
     pub tags: Vec<String>,
     /// Values for the Dockerfile's `ARG`s.
     pub arguments: BTreeMap<String, String>,
-    /// The stage to end with, by name or number; the last one where not given.
+    /// The target stage, by name or index. Defaults to the last stage.
     pub target: Option<String>,
-    /// Do everything again.
+    /// Ignores the build cache.
     pub no_cache: bool,
 }
 
-/// A program to be run in an image's root.
+/// A `RUN` command to execute in an image's rootfs.
 #[derive(Debug, Clone)]
 pub struct RunRequest {
-    /// Directories, the base first.
+    /// Layer directories, base layer first.
     pub layers: Vec<PathBuf>,
     pub args: Vec<String>,
     pub env: Vec<(String, String)>,
@@ -66,17 +66,17 @@ pub struct RunRequest {
     pub user: ResolvedUser,
 }
 
-/// What became of it.
+/// The result of a `RUN` command.
 #[derive(Debug, Clone)]
 pub struct RunResult {
     pub exit_code: i32,
-    /// What it changed, as an overlay's upper directory has it. It stays until the next run.
+    /// The OverlayFS upper directory with the command's changes. It is valid until the next run.
     pub changes: PathBuf,
-    /// Where something was mounted for it, relative to the root.
+    /// Mount points that were created for the command, relative to the rootfs.
     pub mounted: Vec<PathBuf>,
 }
 
-/// How a build goes.
+/// A build progress event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Progress<'a> {
     StepStarted {
@@ -88,7 +88,7 @@ pub enum Progress<'a> {
         image: &'a str,
     },
     StepFinished {
-        /// It was there from an earlier build.
+        /// True if the result came from the build cache.
         cached: bool,
     },
     Warning(&'a str),
@@ -99,30 +99,30 @@ pub enum Progress<'a> {
 #[error("{0}")]
 pub struct RunError(pub String);
 
-/// Where a build's programs run, and who hears of it.
+/// Runs a build's `RUN` commands and receives its progress events.
 pub trait BuildExecutor: Send + Sync {
-    /// Runs a program to its end. An error is one of starting it.
+    /// Runs a command to completion. An error means that it could not be started.
     fn run(&self, request: RunRequest) -> BoxFuture<'_, Result<RunResult, RunError>>;
     fn on_progress(&self, progress: Progress<'_>);
 }
 
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum BuildError {
-    /// A line of the Dockerfile (or of `.dockerignore`) is wrong, or what it asks for failed.
+    /// A line of the Dockerfile or `.dockerignore` is invalid, or its instruction failed.
     #[error("{file}:{line}: {message}")]
     Line {
         file: String,
         line: usize,
         message: String,
     },
-    /// Nothing could begin.
+    /// The build could not start, for example because the context or the Dockerfile is missing.
     #[error("{0}")]
     Context(String),
     #[error(transparent)]
     Image(#[from] ImageError),
 }
 
-/// `FROM` and what follows it.
+/// A build stage: a `FROM` instruction and the instructions that follow it.
 struct Stage<'a> {
     name: Option<&'a str>,
     image: &'a str,
@@ -139,18 +139,18 @@ struct Builder<'a> {
     context: Root,
     ignored: Arc<IgnoreRules>,
     stages: Vec<Stage<'a>>,
-    /// Of the `ARG`s before the first `FROM`, and what every build knows.
+    /// Values of the predefined `ARG`s and of those before the first `FROM`.
     globals: BTreeMap<String, String>,
-    /// `ARG`s that took a value of the command line.
+    /// Names of the `--build-arg` values that an `ARG` has used.
     used_args: BTreeSet<String>,
-    /// By the stage's number.
+    /// Completed stages, by index.
     built: BTreeMap<usize, Draft>,
-    /// `SOURCE_DATE_EPOCH`: files get no later time than this.
+    /// `SOURCE_DATE_EPOCH`: file modification times are clamped to this value.
     source_date_epoch: Option<u64>,
 }
 
 impl ImageStore {
-    /// Builds an image and gives it its names. The store has to be one that keeps images whole.
+    /// Builds and tags an image. The store must be one that retains blobs.
     pub fn build<'a>(
         &'a self,
         options: &'a BuildOptions,
@@ -244,7 +244,7 @@ impl ImageStore {
     }
 }
 
-/// The folder without links on the way to it.
+/// Returns the canonical path of the build context directory.
 fn context(directory: &Path) -> Result<PathBuf, BuildError> {
     let failed = |cause: String| BuildError::Context(format!("{}: {cause}", directory.display()));
     let found = directory
@@ -258,13 +258,13 @@ fn context(directory: &Path) -> Result<PathBuf, BuildError> {
     }
 }
 
-/// The Dockerfile's path and bytes.
+/// Locates the Dockerfile and returns its path and contents.
 fn dockerfile(context: &Path, given: Option<&Path>) -> Result<(PathBuf, Vec<u8>), BuildError> {
     let read = |path: &Path| {
         fs::read(path).map_err(|e| BuildError::Context(format!("{}: {e}", path.display())))
     };
     if let Some(path) = given {
-        // As the command was given it, or in the folder.
+        // Try the path as given, then relative to the build context.
         let inside = context.join(path);
         let path = match path.exists() {
             true => path.to_path_buf(),
@@ -281,7 +281,7 @@ fn dockerfile(context: &Path, given: Option<&Path>) -> Result<(PathBuf, Vec<u8>)
             return Ok((path, bytes));
         }
     }
-    // Editors give files endings of their own.
+    // Suggest a similar name, because editors often add a file extension.
     let names = fs::read_dir(context).into_iter().flatten().flatten();
     let similar = names
         .filter_map(|entry| entry.file_name().into_string().ok())
@@ -297,7 +297,7 @@ fn dockerfile(context: &Path, given: Option<&Path>) -> Result<(PathBuf, Vec<u8>)
     )))
 }
 
-/// `NAME.dockerignore` beside a Dockerfile of that name, else the folder's own.
+/// Loads `<Dockerfile name>.dockerignore` next to the Dockerfile, or else `.dockerignore` in the build context.
 fn ignored(context: &Path, dockerfile: &Path) -> Result<IgnoreRules, BuildError> {
     let mut sibling = dockerfile.as_os_str().to_owned();
     sibling.push(".dockerignore");
@@ -336,7 +336,7 @@ fn stages(instructions: &[Instruction]) -> Vec<Stage<'_>> {
     found
 }
 
-/// Docker's own `ARG`s about the machine.
+/// Returns Docker's predefined platform `ARG`s, such as `TARGETPLATFORM`.
 fn platform_args() -> BTreeMap<String, String> {
     let architecture = crate::config::architecture();
     let platform = format!("linux/{architecture}");
@@ -414,7 +414,7 @@ impl<'a> Builder<'a> {
             }
             self.built.insert(number, work.draft);
         }
-        // The last one that was needed is the target.
+        // The target is the last stage that was built.
         self.built.remove(&target).ok_or_else(|| DockerfileError {
             line: 1,
             message: "nothing was built".to_owned(),
@@ -430,7 +430,7 @@ impl<'a> Builder<'a> {
         });
     }
 
-    /// An `ARG`'s value: the command line's, else its own, else what is known under the name.
+    /// Returns an `ARG`'s value: the `--build-arg` value, else its default, else the global `ARG` of the same name.
     fn argument(
         &mut self,
         name: &str,
@@ -451,7 +451,7 @@ impl<'a> Builder<'a> {
         words::expand(word, self.escape, &|name| variables.get(name).cloned())
     }
 
-    /// The stage of this name or number among the first `before`.
+    /// Finds a stage by name or index among the first `before` stages.
     fn find_stage(&self, word: &str, before: usize) -> Option<usize> {
         let stages = &self.stages[..before];
         let wanted = word.to_lowercase();
@@ -461,7 +461,7 @@ impl<'a> Builder<'a> {
         named.or_else(|| word.parse().ok().filter(|number| *number < before))
     }
 
-    /// The stage that another one is built on.
+    /// Returns the stage that stage `number` is based on, if any.
     fn base_stage(&self, number: usize) -> Option<usize> {
         let image = self.expand(self.stages[number].image, &self.globals).ok()?;
         let wanted = image.to_lowercase();
@@ -471,7 +471,7 @@ impl<'a> Builder<'a> {
             .rposition(|it| it.name == Some(wanted.as_str()))
     }
 
-    /// The target and all that it takes from, in the order of the file.
+    /// Returns the target stage and all stages that it depends on, in file order.
     fn required_stages(&self, target: usize) -> BTreeSet<usize> {
         let mut needed = BTreeSet::from([target]);
         let mut pending = vec![target];
@@ -522,7 +522,7 @@ impl<'a> Builder<'a> {
         }
     }
 
-    /// An image of the store or of a registry, to build on or copy from.
+    /// Returns a base image or `COPY --from` image, pulling it if it is not in the store.
     async fn image(&self, name: &str) -> Result<Draft, String> {
         let to_message = |e: ImageError| e.to_string();
         let here = self.store.get(name).map_err(to_message)?;
@@ -543,7 +543,7 @@ impl<'a> Builder<'a> {
         Draft::from_base(&config, layers)
     }
 
-    /// Its configuration and layers, if the store has all of it.
+    /// Returns an image's config and layers, or `None` if the store lacks any of its blobs.
     fn layers_of(&self, image: &Image) -> Result<Option<(Vec<u8>, Vec<Layer>)>, ImageError> {
         let record = self.store.find(&image.id)?;
         let Some(digest) = record.manifest.filter(|it| self.blobs.has(it)) else {

@@ -1,31 +1,31 @@
-//! What an image says about how it is run.
+//! OCI image configuration.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// The parts of an OCI image configuration a container is made from.
+/// The fields of an OCI image config that are used to create a container.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageConfig {
     pub entrypoint: Vec<String>,
     pub cmd: Vec<String>,
-    /// `NAME=value`.
+    /// Environment variables as `NAME=value`.
     pub env: Vec<String>,
-    /// As written: `user`, `uid`, `user:group`, `uid:gid`, or empty.
+    /// The user in its original form: `user`, `uid`, `user:group`, `uid:gid`, or empty.
     pub user: String,
-    /// Empty for the root directory.
+    /// The working directory. Empty means `/`.
     pub working_dir: String,
-    /// `80/tcp`.
+    /// Exposed ports, such as `80/tcp`.
     pub exposed_ports: Vec<String>,
-    /// Paths that are to be volumes.
+    /// Paths declared as volumes.
     #[serde(default)]
     pub volumes: Vec<String>,
-    /// `SIGQUIT`, `3`, or empty.
+    /// The stop signal, such as `SIGQUIT` or `3`. Empty if unset.
     pub stop_signal: String,
     pub labels: BTreeMap<String, String>,
 }
 
-/// An OCI (and Docker) image configuration as registries hold it.
+/// An OCI or Docker image config in its registry format.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct ConfigFile {
     #[serde(default)]
@@ -55,7 +55,7 @@ pub(crate) struct ConfigSection {
 pub(crate) struct RootFs {
     #[serde(rename = "type", default)]
     pub kind: String,
-    /// Digests of the layers as plain tar archives, the base first.
+    /// Digests of the uncompressed layer archives, base layer first.
     #[serde(default)]
     pub diff_ids: Vec<String>,
 }
@@ -84,7 +84,7 @@ impl ConfigFile {
         }
     }
 
-    /// A configuration for an image made here.
+    /// Creates the config file for a locally built image.
     pub fn from_image_config(config: &ImageConfig, diff_ids: Vec<String>) -> Self {
         let list = |items: &[String]| (!items.is_empty()).then(|| items.to_vec());
         let text = |item: &str| (!item.is_empty()).then(|| item.to_string());
@@ -114,7 +114,7 @@ impl ConfigFile {
     }
 }
 
-/// This machine's architecture in Go's words, which images use.
+/// Returns the host's CPU architecture as a `GOARCH` value, which is what images use.
 pub(crate) fn architecture() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",

@@ -1,4 +1,4 @@
-//! Who we are to a registry: pull secrets in `dockerconfigjson` form.
+//! Registry credentials from image pull secrets in `dockerconfigjson` format.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use serde::Deserialize;
 use crate::error::ImageError;
 use crate::reference::{DEFAULT_REGISTRY, Reference};
 
-/// A name and password, or a token to exchange at the registry's authority.
+/// A registry credential: a username and password, or a token.
 #[derive(Clone, PartialEq, Eq)]
 pub enum Credential {
     Basic {
@@ -17,13 +17,13 @@ pub enum Credential {
     },
     /// An identity (refresh) token.
     Identity(String),
-    /// Sent as it is.
+    /// A registry token that is sent unchanged.
     Bearer(String),
 }
 
 impl std::fmt::Debug for Credential {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        // Never the secret itself: credentials pass through error paths.
+        // Redact secrets, because credentials can end up in error messages.
         match self {
             Credential::Basic { username, .. } => write!(out, "Basic({username})"),
             Credential::Identity(_) => write!(out, "Identity"),
@@ -35,7 +35,7 @@ impl std::fmt::Debug for Credential {
 /// The pull secrets of a pod, in order.
 #[derive(Debug, Clone, Default)]
 pub struct PullSecrets {
-    /// Registry (and path) as written, with the credential.
+    /// Credentials, each with the registry and optional path that it applies to.
     entries: Vec<(String, Credential)>,
 }
 
@@ -56,7 +56,7 @@ struct DockerAuth {
 }
 
 impl PullSecrets {
-    /// None: anonymous.
+    /// Returns an empty set, for anonymous pulls.
     pub fn none() -> Self {
         PullSecrets::default()
     }
@@ -75,7 +75,7 @@ impl PullSecrets {
     }
 
     fn add_auths(&mut self, auths: BTreeMap<String, DockerAuth>) -> Result<(), ImageError> {
-        // Longer paths are more particular, so they are tried first.
+        // Longer paths are more specific, so they are tried first.
         let mut list: Vec<(String, DockerAuth)> = auths.into_iter().collect();
         list.sort_by_key(|(key, _)| std::cmp::Reverse(key.len()));
         for (key, auth) in list {
@@ -86,7 +86,7 @@ impl PullSecrets {
         Ok(())
     }
 
-    /// The credentials for an image, the likeliest first.
+    /// Returns the credentials that match an image, in the order in which to try them.
     pub fn matching(&self, reference: &Reference) -> Vec<Credential> {
         self.entries
             .iter()
@@ -123,7 +123,7 @@ fn credential(key: &str, auth: DockerAuth) -> Result<Option<Credential>, ImageEr
     })
 }
 
-/// `base64(user:password)`.
+/// Decodes `base64(user:password)`.
 pub(crate) fn decode_basic(encoded: &str) -> Option<Credential> {
     let bytes = base64::engine::general_purpose::STANDARD
         .decode(encoded.trim())
@@ -136,8 +136,7 @@ pub(crate) fn decode_basic(encoded: &str) -> Option<Credential> {
     })
 }
 
-/// Whether an entry named `key` (host, `https://host/v1/`, `host/path`,
-/// `*.host`) is meant for this image.
+/// Returns true if an entry's `key` (`host`, `https://host/v1/`, `host/path` or `*.host`) applies to the image.
 fn key_matches(key: &str, reference: &Reference) -> bool {
     let bare = key
         .trim_start_matches("https://")
@@ -153,7 +152,7 @@ fn key_matches(key: &str, reference: &Reference) -> bool {
         other => other,
     };
     let host_matches = match host.strip_prefix("*.") {
-        // A star stands for one label.
+        // The wildcard matches exactly one DNS label.
         Some(parent) => reference
             .registry
             .split_once('.')

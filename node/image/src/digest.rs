@@ -1,4 +1,4 @@
-//! Content named by its SHA-256.
+//! SHA-256 content digests.
 
 use std::io::{Read, Write};
 
@@ -6,12 +6,12 @@ use sha2::{Digest, Sha256};
 
 use crate::error::ImageError;
 
-/// `sha256:…` of bytes.
+/// Returns the `sha256:<hex>` digest of `bytes`.
 pub(crate) fn of(bytes: &[u8]) -> String {
     format!("sha256:{}", hex::encode(Sha256::digest(bytes)))
 }
 
-/// Refuses `bytes` that are not what `expected` says.
+/// Verifies that `bytes` has the `expected` digest.
 pub(crate) fn verify(what: &str, bytes: &[u8], expected: &str) -> Result<(), ImageError> {
     compare(what, &of(bytes), expected)
 }
@@ -28,7 +28,7 @@ pub(crate) fn compare(what: &str, actual: &str, expected: &str) -> Result<(), Im
     }
 }
 
-/// The digest of what passes through, and how much it was.
+/// A reader or writer that hashes and counts the bytes that pass through it.
 pub(crate) struct Hashing<T> {
     inner: T,
     state: Sha256,
@@ -48,7 +48,7 @@ impl<T> Hashing<T> {
         self.finish().1
     }
 
-    /// What was passed through to, and the digest.
+    /// Returns the inner reader or writer and the digest.
     pub fn finish(self) -> (T, String) {
         let digest = format!("sha256:{}", hex::encode(self.state.finalize()));
         (self.inner, digest)

@@ -1,8 +1,8 @@
-//! The language of Dockerfiles: bytes in, checked instructions out. Pure: no disk, no clock.
+//! Dockerfile parser. It performs no I/O.
 //!
-//! `text` makes text of bytes, `lines` makes instructions of lines, `instruction` says what each asks for, `words`
-//! puts variables in when it is done, `pattern` says which files a pattern or a `.dockerignore` means. Whatever the
-//! bytes are, the answer is a file's instructions or one [`DockerfileError`] that names the line and what would be right.
+//! `text` decodes the bytes, `lines` joins continuation lines and heredocs, `instruction` parses each instruction,
+//! `words` expands variables at build time, and `pattern` implements globs and `.dockerignore`. Any input yields either
+//! the instructions or one [`DockerfileError`] with the line number and a suggested fix.
 
 mod instruction;
 mod lines;
@@ -12,10 +12,10 @@ pub(crate) mod words;
 
 pub(crate) use instruction::{Command, CopyArgs, Instruction, InstructionKind, Source};
 
-/// What is wrong with a Dockerfile, and where.
+/// An error in a Dockerfile, with its line number.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct DockerfileError {
-    /// The first is 1.
+    /// One-based line number.
     pub line: usize,
     pub message: String,
 }
@@ -29,12 +29,12 @@ impl DockerfileError {
     }
 }
 
-/// A Dockerfile as far as it can be understood before anything is done.
+/// A parsed Dockerfile, with variables not yet expanded.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Dockerfile {
-    /// `\`, or what `# escape=` says.
+    /// The escape character: a backslash, unless the `# escape=` directive overrides it.
     pub escape: char,
-    /// Never empty; what comes before the first `FROM` are `ARG`s.
+    /// The instructions, of which there is at least one. Only `ARG`s can precede the first `FROM`.
     pub instructions: Vec<Instruction>,
 }
 

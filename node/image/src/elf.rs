@@ -1,5 +1,5 @@
-//! What a program of this machine needs to run elsewhere: its interpreter and the shared libraries
-//! that its ELF headers ask for, found as the dynamic linker finds them (ld.so(8)).
+//! ELF dependency resolution: finds a binary's interpreter and shared libraries in the same way as the dynamic linker
+//! (ld.so(8)).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -12,7 +12,7 @@ const CACHE: &str = "/etc/ld.so.cache";
 const CACHE_MAGIC: &[u8] = b"glibc-ld.so.cache1.1";
 const CACHE_HEADER_BYTES: usize = 48;
 const CACHE_ENTRY_BYTES: usize = 24;
-/// Where libraries lie that nothing else says a place for.
+/// Default library directories, searched after `DT_RUNPATH` and the linker cache.
 const DEFAULT_DIRECTORIES: [&str; 8] = [
     "/lib/x86_64-linux-gnu",
     "/usr/lib/x86_64-linux-gnu",
@@ -23,7 +23,7 @@ const DEFAULT_DIRECTORIES: [&str; 8] = [
     "/lib",
     "/usr/lib",
 ];
-/// A program with more libraries than this is none of ours.
+/// Sanity limit on the number of shared libraries of one binary.
 const MAX_LIBRARIES: usize = 64;
 
 const SEGMENT_LOAD: u32 = 1;
@@ -34,13 +34,13 @@ const TAG_STRINGS: u64 = 5;
 const TAG_RPATH: u64 = 15;
 const TAG_RUNPATH: u64 = 29;
 
-/// What an ELF file says about its surroundings.
+/// The dynamic linking information of an ELF file.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Headers {
     machine: u16,
     interpreter: Option<String>,
     needed: Vec<String>,
-    /// Directories to look in first, with `$ORIGIN` as written.
+    /// Directories from `DT_RUNPATH` or `DT_RPATH`, which are searched first. `$ORIGIN` is not expanded.
     paths: Vec<String>,
 }
 
@@ -124,7 +124,7 @@ fn headers(bytes: &[u8]) -> Option<Headers> {
     for (_, offset) in of(TAG_NEEDED) {
         found.needed.push(text(*offset)?);
     }
-    // DT_RPATH counts only where there is no DT_RUNPATH.
+    // `DT_RPATH` applies only if there is no `DT_RUNPATH`.
     let runpath = of(TAG_RUNPATH).next().or_else(|| of(TAG_RPATH).next());
     if let Some((_, offset)) = runpath {
         let list = text(*offset)?;
@@ -137,7 +137,7 @@ fn headers(bytes: &[u8]) -> Option<Headers> {
     Some(found)
 }
 
-/// Names and paths in the dynamic linker's cache; empty where there is none that can be read.
+/// Parses the dynamic linker's cache into paths by library name. Returns an empty map if it is invalid.
 fn read_cache(bytes: &[u8]) -> BTreeMap<String, Vec<PathBuf>> {
     let mut found: BTreeMap<String, Vec<PathBuf>> = BTreeMap::new();
     let start = bytes
@@ -160,19 +160,18 @@ fn read_cache(bytes: &[u8]) -> BTreeMap<String, Vec<PathBuf>> {
     found
 }
 
-/// A file that a program needs: where it lies here, and where it is to lie beside the program.
+/// An interpreter or shared library that a binary needs. It has the same path on the host and in the image.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Dependency {
     pub path: PathBuf,
     pub bytes: Vec<u8>,
 }
 
-/// The program's own bytes, its interpreter and every library that it needs, directly or not, each
-/// under the path at which it was found (symbolic links are followed for their content). A static
-/// program needs nothing.
+/// Returns the binary's contents, together with its interpreter and all direct and indirect shared libraries. Each
+/// keeps the path at which it was found, with the content of its symlink target. A static binary has no dependencies.
 ///
 /// # Errors
-/// The file is no 64-bit program, or a library is nowhere.
+/// Fails if the file is not a 64-bit ELF binary or a library cannot be found.
 pub(crate) fn dependency_closure(program: &Path) -> Result<(Vec<u8>, Vec<Dependency>), ImageError> {
     let read = |path: &Path| fs::read(path).map_err(|e| ImageError::io("read", path, e));
     let invalid = |path: &Path, cause: String| ImageError::InvalidImage {
@@ -230,7 +229,7 @@ fn file_name(path: &Path) -> String {
         .unwrap_or_default()
 }
 
-/// Where a library may lie, in the order in which the dynamic linker looks.
+/// Returns the candidate paths of a library, in the dynamic linker's search order.
 fn candidates(
     name: &str,
     owner: &Path,
@@ -263,7 +262,7 @@ mod tests {
 
     #[test]
     fn closure_includes_interpreter_and_libraries() {
-        // This test itself: whoever runs it, it is a program that runs here.
+        // Use the test binary itself, which is known to run on this host.
         let own = std::env::current_exe().unwrap();
         let (bytes, needed) = dependency_closure(&own).unwrap();
         assert_eq!(bytes, fs::read(&own).unwrap());

@@ -1,20 +1,19 @@
-//! What can go wrong with an image, in the registry's words where it spoke.
+//! Image errors. They include the registry's own error message where there is one.
 
 use std::path::{Path, PathBuf};
 
-/// Every failure of this crate; the `Display` text is fit for a container's
-/// `ErrImagePull` message.
+/// The error type of this crate. The `Display` text is suitable for a container's `ErrImagePull` message.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum ImageError {
     #[error("couldn't parse image name {reference:?}: {cause}")]
     InvalidReference { reference: String, cause: String },
-    /// The registry knows no such repository, tag or digest.
+    /// The repository, tag or digest does not exist in the registry.
     #[error("failed to pull image {reference:?}: not found: {cause}")]
     NotFound { reference: String, cause: String },
-    /// The registry wants other credentials, or any.
+    /// The registry requires credentials, or rejected those that were sent.
     #[error("failed to pull image {reference:?}: pull access denied: {cause}")]
     Denied { reference: String, cause: String },
-    /// The registry could not be reached, or answered otherwise than it should.
+    /// The registry was unreachable or returned an unexpected response.
     #[error("failed to pull image {reference:?}: {cause}")]
     Pull { reference: String, cause: String },
     #[error(
@@ -25,14 +24,14 @@ pub enum ImageError {
         platform: String,
         available: String,
     },
-    /// Content that is not what its digest says.
+    /// The content does not match its digest.
     #[error("{what}: expected digest {expected}, got {actual}")]
     Digest {
         what: String,
         expected: String,
         actual: String,
     },
-    /// An archive that is damaged, or that tries what none may.
+    /// A layer archive is corrupt or contains a forbidden entry.
     #[error("layer {layer}: {path:?}: {cause}")]
     Layer {
         layer: String,
@@ -45,10 +44,10 @@ pub enum ImageError {
     InvalidImage { reference: String, cause: String },
     #[error("image {reference:?} is not on this node")]
     Absent { reference: String },
-    /// Another process swept the store between a layer's coming and its image's.
+    /// Another process pruned a layer after it was unpacked but before its image was recorded.
     #[error("layer {layer} was removed while its image was being added; try again")]
     LayerRemoved { layer: String },
-    /// The store keeps the image for its own containers only, or not whole.
+    /// The store has only the image's unpacked layers, or lacks some of its blobs.
     #[error(
         "image {reference:?} is incomplete in the local store; run `trireme image pull` to fetch the missing blobs"
     )]
@@ -61,7 +60,7 @@ pub enum ImageError {
     Registries { path: PathBuf, cause: String },
     #[error("invalid pull secret: {cause}")]
     PullSecret { cause: String },
-    /// The user or group a container is to run as is not in the image.
+    /// The container's user or group does not exist in the image.
     #[error("unable to find {kind} {name}: no matching entries in {file} of the image")]
     UnknownUser {
         kind: &'static str,
@@ -89,7 +88,7 @@ impl ImageError {
         }
     }
 
-    /// Kubernetes' reason for a container that waits for this image.
+    /// Returns the Kubernetes `waiting` reason for a container that is blocked by this error.
     pub fn reason(&self) -> &'static str {
         match self {
             ImageError::InvalidReference { .. } => "InvalidImageName",

@@ -1,4 +1,5 @@
-//! Images to files: an OCI layout in a tar, with what `docker load` of any age wants to find beside it.
+//! Exports images as a tar archive in OCI image layout, with a `manifest.json` so that any version of `docker load` can
+//! read it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -13,14 +14,14 @@ use crate::manifest::{self, Descriptor, INDEX_TYPE, MANIFEST_TYPE};
 use crate::reference::Reference;
 use crate::store::{ImageStore, key};
 
-/// Where containerd and Docker look for the whole name, and others for the tag.
+/// Annotations for the full image name (used by containerd and Docker) and for the tag (used by other tools).
 const NAME_ANNOTATIONS: [&str; 2] = [
     "io.containerd.image.name",
     "org.opencontainers.image.ref.name",
 ];
 
 impl ImageStore {
-    /// Writes images with the names that they are asked for by. The same images make the same bytes.
+    /// Writes the given images to `target` under the given names. The output is reproducible.
     pub fn export(&self, references: &[String], target: impl Write) -> Result<(), ImageError> {
         let mut archive = tar::Builder::new(target);
         let mut written = BTreeSet::new();
@@ -36,7 +37,7 @@ impl ImageStore {
             let digest = self.find(&image.id)?.manifest.ok_or_else(incomplete)?;
             let bytes = blobs.read(&digest)?;
             let manifest = manifest::read(&bytes, reference)?;
-            // Asked for by its id, it goes without a name.
+            // An image that is referenced by ID is exported without a name.
             let name = match *reference == image.id {
                 true => None,
                 false => Some(Reference::parse(reference)?),

@@ -1,5 +1,5 @@
-//! `images.json`: which images a store has, and their names. Every process reads it anew when another has written it,
-//! and they write one after the other.
+//! The store's image index, `images.json`, which lists the images and their names. Each process reloads it when another
+//! process has changed it, and a file lock serializes writers.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -25,11 +25,11 @@ pub(crate) struct Index {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Record {
     pub config: ImageConfig,
-    /// Digests of the plain layers, the base first.
+    /// Digests of the uncompressed layers, base layer first.
     pub layers: Vec<String>,
-    /// Given by hand: never collected by a node.
+    /// True if the image was imported or built locally. Node image GC never removes it.
     pub kept: bool,
-    /// Digest of its manifest, in a store that keeps those.
+    /// Digest of the manifest, if the store retains blobs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub manifest: Option<String>,
 }
@@ -46,7 +46,7 @@ impl Index {
     }
 }
 
-/// Tells one written file from the next: each is another one, renamed into its place.
+/// Identifies a version of the index file. Every write renames a new file into place, which changes the stamp.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Stamp {
     inode: u64,
@@ -65,7 +65,7 @@ pub(crate) struct IndexFile {
     cached: Mutex<CachedIndex>,
 }
 
-/// The index as it is now; nobody of this process changes it meanwhile.
+/// A read guard for the current index. It blocks changes from this process while it is held.
 pub(crate) struct IndexGuard<'a>(MutexGuard<'a, CachedIndex>);
 
 impl std::ops::Deref for IndexGuard<'_> {
@@ -77,7 +77,7 @@ impl std::ops::Deref for IndexGuard<'_> {
 }
 
 impl IndexFile {
-    /// In the directory `root`, which exists.
+    /// Creates a handle for the index in `root`, which must exist.
     pub fn new(root: &Path) -> Self {
         IndexFile {
             root: root.to_path_buf(),
@@ -103,7 +103,7 @@ impl IndexFile {
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => Index::default(),
             Err(e) => return Err(ImageError::io("read", &path, e)),
         };
-        // An image counts only with all its layers.
+        // Ignore images that are missing a layer.
         index
             .images
             .retain(|_, r| r.layers.iter().all(|l| layers.size_bytes(l).is_some()));
@@ -113,7 +113,8 @@ impl IndexFile {
         Ok(())
     }
 
-    /// Changes it on disk first, then in memory. No other process changes it, or takes layers away, meanwhile.
+    /// Applies `change` and persists the result before updating the in-memory copy. Holds the store lock, so no other
+    /// process can change the index or remove layers meanwhile.
     pub fn change<T>(
         &self,
         layers: &Layers,
@@ -130,7 +131,7 @@ impl IndexFile {
             serde_json::to_vec(index).map_err(|e| ImageError::io("encode", &path, e))
         };
         let new = text(&next)?;
-        // What is known already costs no wait for the disk.
+        // Skip the disk write if nothing changed.
         if cached.stamp.is_some() && new == text(&cached.index)? {
             return Ok(changed);
         }

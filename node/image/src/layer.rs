@@ -1,5 +1,4 @@
-//! Layers on disk: each once, named by the digest of its plain archive, shared
-//! by every image and container.
+//! Layer store. Each layer is unpacked once, named by its diff ID, and shared by all images and containers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -28,13 +27,13 @@ struct Record {
 pub(crate) struct Layers {
     root: PathBuf,
     staging: StagingDir,
-    /// One at a time per layer: the second waits and finds it there.
+    /// Per-layer locks, so that concurrent pulls unpack a layer only once.
     locks: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>,
-    /// Layers of pulls under way, which no collection may take.
+    /// Reference counts of the layers that in-progress pulls use. Garbage collection skips them.
     pinned: Mutex<BTreeMap<String, usize>>,
 }
 
-/// Keeps layers from being collected while it lives.
+/// A guard that protects layers from garbage collection until it is dropped.
 pub(crate) struct Pin<'a> {
     layers: &'a Layers,
     digests: Vec<String>,
@@ -54,13 +53,13 @@ impl Drop for Pin<'_> {
     }
 }
 
-/// A panic elsewhere leaves these maps whole.
+/// Locks a mutex, ignoring poisoning, because a panic cannot leave the guarded maps inconsistent.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(|e| e.into_inner())
 }
 
 impl Layers {
-    /// `own` is on the same file system, for what is unfinished.
+    /// Opens the layer store. `staging` holds incomplete work and must be on the same file system.
     pub fn open(root: PathBuf, staging: StagingDir) -> Result<Self, ImageError> {
         fs::create_dir_all(&root).map_err(|e| ImageError::io("create", &root, e))?;
         Ok(Layers {
@@ -86,12 +85,13 @@ impl Layers {
         self.root.join(digest.trim_start_matches("sha256:"))
     }
 
-    /// Where a layer's files are, whether or not it is there.
+    /// Returns the directory for a layer's files, whether or not it exists.
     pub fn content(&self, digest: &str) -> PathBuf {
         self.directory(digest).join(CONTENT)
     }
 
-    /// Directories for an overlay, the base first. It takes each once: what a layer does below, it does again above.
+    /// Returns the OverlayFS lower directories, base layer first. OverlayFS rejects duplicates, so only the topmost
+    /// occurrence of a layer is kept, which has the same effect.
     pub fn stack<'a>(&self, digests: impl DoubleEndedIterator<Item = &'a String>) -> Vec<PathBuf> {
         let mut seen = BTreeSet::new();
         let topmost = digests.rev().filter(|digest| seen.insert(*digest));
@@ -100,7 +100,7 @@ impl Layers {
         stack
     }
 
-    /// Its size, if it is there.
+    /// Returns the layer's size, or `None` if it is not in the store.
     pub fn size_bytes(&self, digest: &str) -> Option<u64> {
         let bytes = fs::read(self.directory(digest).join(RECORD)).ok()?;
         serde_json::from_slice::<Record>(&bytes)
@@ -110,20 +110,20 @@ impl Layers {
 
     pub fn lock_for(&self, digest: &str) -> Arc<tokio::sync::Mutex<()>> {
         let mut locks = lock(&self.locks);
-        // Nobody holds or awaits those only this map knows.
+        // Drop the locks that no task holds or waits for.
         locks.retain(|_, l| Arc::strong_count(l) > 1);
         locks.entry(digest.to_string()).or_default().clone()
     }
 
-    /// A name of our own for something unfinished.
+    /// Returns a unique temporary path in this process's staging directory.
     pub fn temporary(&self, kind: &str) -> PathBuf {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
         self.staging.path().join(format!("{kind}-{number}"))
     }
 
-    /// Unpacks an archive (plain, gzip or zstd) whose plain form must have
-    /// `digest`. The caller holds the layer's lock.
+    /// Unpacks a plain, gzip or zstd archive and verifies that its uncompressed digest is `digest`. The caller must
+    /// hold the layer's lock.
     pub fn unpack(&self, archive: impl Read, digest: &str) -> Result<u64, ImageError> {
         let building = self.temporary("layer");
         let result = self.unpack_into(archive, digest, &building);
@@ -152,7 +152,7 @@ impl Layers {
         };
         let mut plain = Hashing::new(decompress(archive).map_err(damaged)?);
         let size_bytes = unpack::unpack(&mut plain, &content, short)?;
-        // What follows the archive's end belongs to its digest too.
+        // Bytes after the end-of-archive marker are part of the digest too.
         io::copy(&mut plain, &mut io::sink()).map_err(damaged)?;
         digest::compare(&format!("layer {short}"), &plain.digest(), digest)?;
 
@@ -164,14 +164,14 @@ impl Layers {
         Ok(size_bytes)
     }
 
-    /// Makes a layer count that was built whole in a directory of our own.
+    /// Commits a fully staged layer to the store.
     fn commit(&self, building: &Path, digest: &str) -> Result<(), ImageError> {
-        // One sync for all its files, then the name that makes it count.
+        // Sync all of the layer's files with one `syncfs`, then publish it by renaming.
         let handle = File::open(building).map_err(|e| ImageError::io("open", building, e))?;
         rustix::fs::syncfs(&handle).map_err(|e| ImageError::io("sync", building, e))?;
         let target = self.directory(digest);
         match fs::rename(building, &target) {
-            // Another process was quicker with the same.
+            // Another process stored the same layer first.
             Err(_) if self.size_bytes(digest).is_some() => {
                 let _ = fs::remove_dir_all(building);
             }
@@ -182,7 +182,7 @@ impl Layers {
             .map_err(|e| ImageError::io("sync", &self.root, e))
     }
 
-    /// Has a layer of another store of this machine, too: its directories, and links to its files.
+    /// Adds a layer from another store on this host by hard-linking its files.
     pub fn share(&self, other: &Layers, digest: &str) -> Result<(), ImageError> {
         if self.size_bytes(digest).is_some() {
             return Ok(());
@@ -198,7 +198,7 @@ impl Layers {
         shared
     }
 
-    /// Every layer here.
+    /// Returns the diff IDs of all layers in the store.
     pub fn list(&self) -> Result<Vec<String>, ImageError> {
         let entries =
             fs::read_dir(&self.root).map_err(|e| ImageError::io("list", &self.root, e))?;
@@ -209,12 +209,12 @@ impl Layers {
             .collect())
     }
 
-    /// Takes it out of the store, unless a pull of this process needs it; returns where it is now, to be deleted, and
-    /// its bytes.
+    /// Moves a layer to a temporary path, unless a pull in this process has pinned it. Returns that path, which the
+    /// caller deletes, and the layer's size.
     pub fn move_for_deletion(&self, digest: &str) -> Result<Option<(PathBuf, u64)>, ImageError> {
         let trash = self.temporary("removed");
         let size_bytes = self.size_bytes(digest).unwrap_or(0);
-        // Held over the rename, so that no pull pins it in between.
+        // Hold the lock across the rename, so that no pull can pin the layer in between.
         let pinned = lock(&self.pinned);
         if pinned.contains_key(digest) {
             return Ok(None);
@@ -225,7 +225,7 @@ impl Layers {
     }
 }
 
-/// The same directories with the same files: a layer's files never change.
+/// Copies a directory tree using hard links. This is safe because a layer's files never change.
 fn link_tree(source: &Path, target: &Path) -> io::Result<()> {
     fs::create_dir(target)?;
     for entry in fs::read_dir(source)? {
@@ -247,7 +247,7 @@ fn link_tree(source: &Path, target: &Path) -> io::Result<()> {
     File::open(target)?.set_modified(metadata.modified()?)
 }
 
-/// By the first bytes: media types lie.
+/// Decompresses an archive based on its magic bytes, because media types are unreliable.
 pub(crate) fn decompress<'a>(archive: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
     let mut reader = BufReader::with_capacity(READ_BUFFER_BYTES, archive);
     let start = io::BufRead::fill_buf(&mut reader)?;

@@ -1,21 +1,18 @@
-//! Images: found in registries or built from Dockerfiles, unpacked into layer
-//! directories that every container shares, and removed when nobody uses them.
+//! Container images: pulls them from registries or builds them from Dockerfiles, unpacks them into layer directories
+//! that all containers share, and garbage-collects unused ones.
 //!
-//! **In:** a reference as a pod writes it, credentials from pull secrets, and
-//! `registries.yaml` in k3s's format; for [building](BuildOptions), a folder.
-//! **Out:** an [`Image`]: layer directories (the base first) for an overlay,
-//! and the image's configuration; archives, and what registries are sent.
+//! **Input:** an image reference from a pod spec, pull secret credentials, and a k3s-format `registries.yaml`; for
+//! [builds](BuildOptions), a build context. **Output:** an [`Image`] with its OverlayFS layer directories (base layer
+//! first) and config; exported archives; registry pushes.
 //!
-//! Invariants kept here:
-//! - A layer directory exists only whole: unpacked beside, synced, renamed.
-//! - What was unpacked is what the manifest named: every blob's and every
-//!   layer's digest is verified.
-//! - Unpacking never writes outside its directory, whatever the archive says.
-//! - Two pulls of one layer download it once.
-//! - Several processes may use one store. What one of them names is there.
+//! Invariants:
+//! - A layer directory appears atomically: it is unpacked in a staging directory, synced, and renamed.
+//! - The digest of every blob and layer is verified against the manifest.
+//! - Unpacking never writes outside its directory, whatever the archive contains.
+//! - Concurrent pulls of a layer download it once.
+//! - Several processes can share a store. An image that any of them has named is complete.
 //!
-//! Deliberately not here: pull policies and back-off (the agent decides when),
-//! and mounting (see `trireme-container`).
+//! Out of scope: pull policies and backoff, which the agent handles, and mounting (see `trireme-container`).
 
 // One test reads the CPU time of its thread through libc.
 #![cfg_attr(not(test), forbid(unsafe_code))]

@@ -1,4 +1,4 @@
-//! Manifests and indexes as registries and archives hold them.
+//! OCI and Docker image manifests and indexes.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::config::architecture;
 use crate::error::ImageError;
 
-/// The most layers an overlay can stack.
+/// Maximum number of layers that OverlayFS can stack.
 pub(crate) const MAX_LAYERS: usize = 500;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -56,7 +56,7 @@ struct Raw {
     manifests: Option<Vec<Descriptor>>,
 }
 
-/// Tells by its fields what it is: media types are often missing.
+/// Parses a manifest or index. The type is detected from the fields, because the media type is often missing.
 pub(crate) fn parse(bytes: &[u8], reference: &str) -> Result<Document, ImageError> {
     let invalid = |cause: String| ImageError::InvalidImage {
         reference: reference.to_string(),
@@ -116,7 +116,7 @@ pub(crate) const MANIFEST_TYPE: &str = "application/vnd.oci.image.manifest.v1+js
 pub(crate) const INDEX_TYPE: &str = "application/vnd.oci.image.index.v1+json";
 const CONFIG_TYPE: &str = "application/vnd.oci.image.config.v1+json";
 
-/// The manifest of an image that is made here.
+/// Serializes the manifest of a locally built image.
 pub(crate) fn write(config: &[u8], layers: &[Descriptor]) -> Vec<u8> {
     let document = serde_json::json!({
         "schemaVersion": 2,
@@ -131,7 +131,7 @@ pub(crate) fn write(config: &[u8], layers: &[Descriptor]) -> Vec<u8> {
     document.to_string().into_bytes()
 }
 
-/// A document that is to be an image's manifest.
+/// Parses a document that must be an image manifest, not an index.
 pub(crate) fn read(bytes: &[u8], reference: &str) -> Result<Manifest, ImageError> {
     match parse(bytes, reference)? {
         Document::Manifest(manifest) => Ok(manifest),
@@ -142,7 +142,7 @@ pub(crate) fn read(bytes: &[u8], reference: &str) -> Result<Manifest, ImageError
     }
 }
 
-/// The entry of an index for this machine.
+/// Selects the index entry for this host's platform.
 pub(crate) fn select_platform(
     list: &[Descriptor],
     reference: &str,
@@ -156,7 +156,7 @@ pub(crate) fn select_platform(
                 .is_some_and(|p| p.os == "linux" && p.architecture == wanted)
         })
         .collect();
-    // The plainest variant first: every machine of the architecture runs it.
+    // Prefer the baseline variant, which every CPU of the architecture can run.
     matching.sort_by_key(|d| {
         d.platform
             .as_ref()
@@ -166,7 +166,7 @@ pub(crate) fn select_platform(
     if let Some(descriptor) = matching.first() {
         return Ok((*descriptor).clone());
     }
-    // An index of one image without a platform, as archives have.
+    // Archives often have an index with a single entry and no platform.
     if let [only] = list
         && only.platform.is_none()
     {

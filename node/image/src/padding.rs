@@ -1,6 +1,7 @@
-//! Archives whose writer was never closed end in the middle of a block; umoci
-//! makes such layers, and Go's reader takes them. Zeros up to the block's end
-//! make them whole. What is truly cut short still fails, by its digest.
+//! Pads a tar stream with zeros to a full 512-byte block.
+//!
+//! An archive whose writer was never closed ends mid-block. umoci produces such layers, and Go's tar reader accepts
+//! them. A layer that is really truncated still fails its digest check.
 
 use std::io::{self, Read};
 

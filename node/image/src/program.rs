@@ -1,5 +1,5 @@
-//! An image of one program of this machine, with the libraries that it needs: for built-in images,
-//! which need no registry and no static build.
+//! Builds an image layer from a host binary and its shared libraries. Built-in images use this, so they need neither a
+//! registry nor a static build.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -9,27 +9,27 @@ use tar::{EntryType, Header};
 use crate::elf;
 use crate::error::ImageError;
 
-/// Libraries that the C library opens by name when it looks up hosts, where they exist.
+/// NSS and resolver libraries that glibc loads at run time for host lookups. They are included if they exist.
 const NSS_LIBRARIES: [&str; 3] = ["libnss_files.so.2", "libnss_dns.so.2", "libresolv.so.2"];
-/// Where distributions keep the authorities that the public trusts, in one file.
+/// Locations of the system CA bundle on common distributions.
 const CA_BUNDLE_PATHS: [&str; 3] = [
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",
     "/etc/ssl/ca-bundle.pem",
 ];
-/// Where programs look for them.
+/// Path of the CA bundle in the image.
 const CA_BUNDLE_TARGET: &str = "etc/ssl/certs/ca-certificates.crt";
 
-/// One layer, and what the image's environment has to say for it.
+/// A layer built from a host binary, and the library path that the image must set.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProgramLayer {
-    /// An uncompressed tar archive; the same bytes for the same program and libraries.
+    /// An uncompressed tar archive. It is reproducible for the same binary and libraries.
     pub tar: Vec<u8>,
-    /// Directories of the libraries, for `LD_LIBRARY_PATH`; empty for a static program.
+    /// Library directories for `LD_LIBRARY_PATH`. Empty for a static binary.
     pub library_path: String,
 }
 
-/// Of an empty entry that is root's and has no time, so that the same content makes the same archive.
+/// Returns the header of an empty, root-owned entry with a zero timestamp, which keeps the archive reproducible.
 fn header(kind: EntryType, mode: u32) -> Header {
     let mut header = Header::new_gnu();
     header.set_entry_type(kind);
@@ -41,11 +41,11 @@ fn header(kind: EntryType, mode: u32) -> Header {
     header
 }
 
-/// A layer that holds the program at `target` (an absolute path), links to it under other names beside it, its interpreter
-/// and libraries, `/tmp`, the public's certificate authorities, and a user of the given name and number.
+/// Builds a layer that contains the binary at the absolute path `target`, links to it for each of `aliases` in the same
+/// directory, its interpreter and libraries, `/tmp`, the system CA bundle, and a user with the given name and UID.
 ///
 /// # Errors
-/// The program cannot be read or is none, or one of its libraries is missing.
+/// Fails if the binary is unreadable or not ELF, or if one of its libraries is missing.
 pub fn program_layer(
     program: &Path,
     target: &str,
@@ -56,10 +56,11 @@ pub fn program_layer(
 }
 
 impl ProgramLayer {
-    /// As [`program_layer`], with those of `tools` in `/bin` that this machine has, and `links` from a path to another.
+    /// Builds a layer like [`program_layer`], and adds those of `tools` that exist on this host to `/bin`, plus the
+    /// given `links`.
     ///
     /// # Errors
-    /// As there.
+    /// Fails if the binary is unreadable or not ELF, or if one of its libraries is missing.
     pub fn with_tools(
         program: &Path,
         target: &str,
@@ -177,7 +178,7 @@ mod tests {
         if !rustix::process::geteuid().is_root() {
             return;
         }
-        // In a root of its own, with nothing else in it.
+        // Run the binary in a chroot that contains only the layer.
         let root = tempfile::tempdir().unwrap();
         tar::Archive::new(layer.tar.as_slice())
             .unpack(root.path())

@@ -1,4 +1,4 @@
-//! From a name to layers on disk.
+//! Image pull: resolves a reference in a registry and downloads its layers.
 
 use std::fs::{self, File};
 use std::path::PathBuf;
@@ -19,13 +19,12 @@ use crate::registries::{Endpoint, Registries};
 use crate::registry::{RegistryError, RegistryErrorKind, Session};
 use crate::store::{Image, Inner};
 
-/// Layers of one pull in transfer at a time, as other engines have it: more
-/// only divide the line.
+/// Maximum concurrent layer downloads per pull, as in other runtimes. More would only split the bandwidth.
 const MAX_CONCURRENT_DOWNLOADS: usize = 3;
-/// Far above any real configuration (tens of kilobytes).
+/// Maximum size of an image config. Real ones are tens of kilobytes.
 const MAX_CONFIG_BYTES: u64 = 8 * 1024 * 1024;
 
-/// How far a pull has come. Clones share it.
+/// Download progress of a pull. Clones share the same counters.
 #[derive(Clone, Debug, Default)]
 pub struct PullProgress {
     done: Arc<AtomicU64>,
@@ -33,7 +32,7 @@ pub struct PullProgress {
 }
 
 impl PullProgress {
-    /// Bytes of the packed layers that are here, and of all; both 0 until the registry has answered.
+    /// Returns the compressed layer bytes that are done and in total. Both are 0 until the manifest has been fetched.
     pub fn bytes(&self) -> (u64, u64) {
         (
             self.done.load(Ordering::Relaxed),
@@ -52,24 +51,24 @@ impl PullProgress {
 }
 
 pub(crate) enum Resolution {
-    /// The name still stands for the image that is here.
+    /// The reference still resolves to the local image.
     UpToDate(Image),
     Remote(RemoteImage),
 }
 
-/// What a registry has under a name.
+/// An image that has been resolved in a registry, but whose layers are not yet downloaded.
 pub(crate) struct RemoteImage {
     session: Session,
-    /// Of the manifest or index the name stands for.
+    /// Digest of the manifest or index that the reference resolves to.
     pub digest: String,
     manifest: Manifest,
-    /// Of the image for this machine, also where the name stands for several.
+    /// The manifest for this host's platform, even if the reference resolves to an index.
     pub manifest_bytes: Vec<u8>,
     pub config: ConfigFile,
     pub config_bytes: Vec<u8>,
 }
 
-/// Asks every endpoint with every credential, in order, until one answers.
+/// Resolves a reference by trying each endpoint with each credential, in order, until one succeeds.
 pub(crate) async fn resolve(
     registries: &Registries,
     reference: &Reference,
@@ -108,7 +107,7 @@ pub(crate) async fn resolve(
                         failures.push(error);
                     }
                     if !denied {
-                        // Another credential would not change this.
+                        // Other credentials would not fix this error.
                         break;
                     }
                 }
@@ -118,7 +117,8 @@ pub(crate) async fn resolve(
     Err(pull_error(reference, &failures))
 }
 
-/// Pull secrets go to the image's own registry alone, never to a mirror.
+/// Returns the credentials to try for an endpoint. Pull secrets are only sent to the image's own registry, never to a
+/// mirror.
 fn candidates(
     endpoint: &Endpoint,
     configured: Option<&Credential>,
@@ -136,7 +136,7 @@ fn candidates(
     list
 }
 
-/// The registry's own answer decides the kind; mirrors' words come before it.
+/// Combines the failures of all endpoints. The last one, from the registry itself, determines the error kind.
 fn pull_error(reference: &Reference, failures: &[RegistryError]) -> ImageError {
     let cause = failures
         .iter()
@@ -189,7 +189,7 @@ async fn read(
     })
 }
 
-/// The configuration, which must name as many layers as the manifest.
+/// Parses the image config and checks that it lists as many layers as the manifest.
 pub(crate) fn parse_config(
     bytes: &[u8],
     manifest: &Manifest,
@@ -222,13 +222,13 @@ pub(crate) fn parse_config(
 }
 
 impl RemoteImage {
-    /// Digest of the configuration.
+    /// Returns the image ID, which is the digest of the image config.
     pub fn id(&self) -> &str {
         &self.manifest.config.digest
     }
 }
 
-/// Brings every layer that is not here.
+/// Downloads and unpacks every layer that is not in the store.
 pub(crate) async fn fetch_layers(
     store: &Arc<Inner>,
     remote: RemoteImage,
@@ -247,7 +247,7 @@ pub(crate) async fn fetch_layers(
             missing = missing.saturating_add(layer.size);
         }
     }
-    // To try would fill the disk under all that runs here.
+    // Fail early rather than fill the disk that running pods use.
     let disk = rustix::fs::statvfs(&store.root)
         .ok()
         .filter(|it| it.f_blocks > 0);
@@ -264,7 +264,7 @@ pub(crate) async fn fetch_layers(
     progress.begin(total);
     let session = Arc::new(remote.session);
     let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_DOWNLOADS));
-    // Dropped with this future: what is under way is aborted.
+    // Dropping this future drops the set, which aborts downloads in progress.
     let mut tasks = JoinSet::new();
     for (descriptor, diff_id) in remote
         .manifest
@@ -275,7 +275,7 @@ pub(crate) async fn fetch_layers(
         let (session, store, permits) = (session.clone(), store.clone(), permits.clone());
         let (reference, progress) = (reference.clone(), progress.clone());
         tasks.spawn(async move {
-            // Never closed.
+            // The semaphore is never closed, so this cannot fail.
             let _permit = permits.acquire().await;
             fetch_layer(
                 &session,
@@ -321,7 +321,7 @@ async fn fetch_layer(
     let digest = descriptor.digest.clone();
     let reference = reference.to_string();
     tokio::task::spawn_blocking(move || {
-        // The lock goes with the work: a cancelled pull does not stop it.
+        // Move the lock into the blocking task, which keeps running if the pull is cancelled.
         let _held = held;
         if store.layers.size_bytes(&diff_id).is_none() {
             let file = File::open(&blob.0).map_err(|e| ImageError::io("open", &blob.0, e))?;
@@ -345,7 +345,7 @@ struct TemporaryFile(PathBuf);
 
 impl Drop for TemporaryFile {
     fn drop(&mut self) {
-        // Gone already, or taken away by the next start.
+        // Ignore errors: the file was already moved, or will be removed at the next startup.
         let _ = fs::remove_file(&self.0);
     }
 }

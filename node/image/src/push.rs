@@ -1,4 +1,4 @@
-//! Images to registries.
+//! Image push to an OCI registry.
 
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -19,12 +19,12 @@ use crate::reference::Reference;
 use crate::registry::{RegistryError, RegistryErrorKind, Session};
 use crate::store::ImageStore;
 
-/// Read from the disk at a time.
+/// Size of each read from disk during an upload.
 const CHUNK_BYTES: usize = 128 * 1024;
 
 impl ImageStore {
-    /// Gives an image of this name to the registry that the name says; answers the manifest's digest. What the registry
-    /// has already is not sent.
+    /// Pushes an image to the registry in its reference and returns the manifest digest. Blobs that the registry
+    /// already has are skipped.
     pub fn push<'a>(
         &'a self,
         reference: &'a str,
@@ -46,7 +46,7 @@ impl ImageStore {
             digests.push(&manifest.config.digest);
             let tag = parsed.tag.as_deref().unwrap_or(&digest);
             let mut failures: Vec<RegistryError> = Vec::new();
-            // Mirrors are for pulling.
+            // Mirrors are only used for pulls.
             let registries = &self.inner.registries;
             let endpoints = registries.endpoints(&parsed.registry, &parsed.repository);
             for endpoint in endpoints.into_iter().filter(|it| it.namespace.is_none()) {
@@ -99,7 +99,7 @@ impl ImageStore {
     }
 }
 
-/// What a manifest says of itself; those of older tools say nothing.
+/// Returns the manifest's `mediaType`. Older tools omit it, in which case the OCI type is assumed.
 fn manifest_type(bytes: &[u8]) -> String {
     let document: serde_json::Value = serde_json::from_slice(bytes).unwrap_or_default();
     let own = document["mediaType"].as_str();
@@ -165,7 +165,7 @@ impl Session {
     }
 }
 
-/// A file, read as it is sent.
+/// An HTTP request body that streams a file.
 struct FileBody {
     path: PathBuf,
     file: Option<std::fs::File>,
@@ -206,7 +206,7 @@ impl Body for FileBody {
         mut self: Pin<&mut Self>,
         _: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, io::Error>>> {
-        // From a local disk, a piece comes sooner than a thread for it would.
+        // Read synchronously, because a local disk read is faster than a handoff to a blocking thread.
         Poll::Ready((self.remaining > 0).then(|| self.read_chunk().map(Frame::data)))
     }
 

@@ -1,28 +1,28 @@
-//! Image names as people write them.
+//! Parses and normalizes image references.
 
 use std::fmt;
 
 use crate::error::ImageError;
 
-/// A normalised reference: registry, repository, and a tag or a digest.
+/// A normalized image reference: registry, repository, and a tag or digest.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Reference {
-    /// Host and port; `docker.io` where none was written.
+    /// Registry host and port. Defaults to `docker.io`.
     pub registry: String,
-    /// With `library/` before an official image of Docker Hub.
+    /// Repository path. Official Docker Hub images get the `library/` prefix.
     pub repository: String,
-    /// `latest` where neither tag nor digest was written.
+    /// The tag. Defaults to `latest` if the reference has neither a tag nor a digest.
     pub tag: Option<String>,
     pub digest: Option<String>,
 }
 
 pub(crate) const DEFAULT_REGISTRY: &str = "docker.io";
-/// The distribution specification's limit of a whole name.
+/// Maximum length of a full name, from the OCI distribution spec.
 const MAX_NAME_BYTES: usize = 255;
 const MAX_TAG_BYTES: usize = 128;
 
 impl Reference {
-    /// Parses and normalises: `nginx` is `docker.io/library/nginx:latest`.
+    /// Parses and normalizes a reference. For example, `nginx` becomes `docker.io/library/nginx:latest`.
     pub fn parse(text: &str) -> Result<Self, ImageError> {
         let invalid = |cause: &str| ImageError::InvalidReference {
             reference: text.to_string(),
@@ -37,7 +37,7 @@ impl Reference {
             }
             None => (text, None),
         };
-        // A colon after the last slash parts the tag; one before it, a port.
+        // A colon after the last slash starts the tag. A colon before it starts a port.
         let (name, tag) = match rest.rfind(':') {
             Some(colon) if !rest[colon..].contains('/') => {
                 (&rest[..colon], Some(rest[colon + 1..].to_string()))
@@ -93,7 +93,7 @@ impl Reference {
         })
     }
 
-    /// What the registry is asked for: the digest where there is one.
+    /// Returns the manifest reference to request: the digest if there is one, otherwise the tag.
     pub(crate) fn version(&self) -> &str {
         self.digest
             .as_deref()
@@ -137,7 +137,8 @@ fn is_registry(text: &str) -> bool {
         })
 }
 
-/// Lower-case words parted by `.`, `_`, `__` or dashes, joined by slashes.
+/// Returns true for a valid repository path: slash-separated components of lowercase alphanumerics, joined by `.`, `_`,
+/// `__` or dashes.
 fn is_repository(text: &str) -> bool {
     !text.is_empty()
         && text.split('/').all(|part| {

@@ -10,7 +10,7 @@ use serde::Deserialize;
 use crate::credentials::{Credential, decode_basic};
 use crate::error::ImageError;
 
-/// How each registry is reached. `Default` asks each at its own name by HTTPS.
+/// Per-registry connection settings. By default, each registry is contacted directly over HTTPS.
 #[derive(Debug, Clone, Default)]
 pub struct Registries {
     mirrors: BTreeMap<String, Mirror>,
@@ -23,29 +23,28 @@ struct Mirror {
     rewrites: Vec<(Regex, String)>,
 }
 
-/// What is known of one registry host.
+/// Credentials and TLS settings for one registry host.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct HostConfig {
     pub credential: Option<Credential>,
     pub insecure_skip_verify: bool,
-    /// PEM.
+    /// Additional trusted CA certificates, in PEM format.
     pub ca: Option<Vec<u8>>,
-    /// PEM: certificate chain and key.
+    /// Client certificate chain and private key for mTLS, in PEM format.
     pub identity: Option<Vec<u8>>,
 }
 
-/// One place to ask for an image.
+/// A registry or mirror endpoint from which an image can be requested.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Endpoint {
-    /// `https://host:port/v2`, or the path the file gives instead of `/v2`; no
-    /// slash at the end.
+    /// Base URL without a trailing slash: `https://host:port/v2`, or the configured path in place of `/v2`.
     pub url: String,
-    /// Host and port, the key of `configs`.
+    /// Host and port, used as the key in `configs`.
     pub host: String,
     pub repository: String,
-    /// Only asked when the one before could not be reached.
+    /// True if this endpoint is only tried when the previous one is unreachable.
     pub fallback: bool,
-    /// Sent as `ns=` to a mirror, so that it knows which registry is meant.
+    /// The upstream registry, sent to a mirror as the `ns` query parameter.
     pub namespace: Option<String>,
 }
 
@@ -89,8 +88,8 @@ struct FileTls {
 }
 
 impl Registries {
-    /// Reads the file and the certificates it names. A missing file is an
-    /// error: it was asked for.
+    /// Loads the file and the certificates that it references. A missing file is an error, because it was configured
+    /// explicitly.
     pub fn load(path: &Path) -> Result<Self, ImageError> {
         let text = fs::read_to_string(path).map_err(|e| ImageError::Registries {
             path: path.to_path_buf(),
@@ -99,7 +98,7 @@ impl Registries {
         Self::parse(&text, path)
     }
 
-    /// Parses `text`; `path` is for messages.
+    /// Parses `text`. `path` is only used in error messages.
     pub fn parse(text: &str, path: &Path) -> Result<Self, ImageError> {
         let invalid = |cause: String| ImageError::Registries {
             path: path.to_path_buf(),
@@ -143,8 +142,8 @@ impl Registries {
         Ok(registries)
     }
 
-    /// Where to ask for an image, in order: its mirrors, those of `*`, then
-    /// the registry itself.
+    /// Returns the endpoints to try, in order: the registry's mirrors (or else the `*` mirrors), then the registry
+    /// itself.
     pub(crate) fn endpoints(&self, registry: &str, repository: &str) -> Vec<Endpoint> {
         let mut list = Vec::new();
         let mirror = self.mirrors.get(registry).or_else(|| self.mirrors.get("*"));
@@ -187,7 +186,7 @@ impl Registries {
                 });
             };
             push("https", false);
-            // As every engine does: nothing leaves the machine.
+            // Like other runtimes, allow plain HTTP for loopback registries, because the traffic stays on the host.
             if is_loopback(registry) {
                 push("http", true);
             }
@@ -204,7 +203,7 @@ impl Registries {
     }
 }
 
-/// An endpoint without a path has the API at `/v2`; one with a path, there.
+/// Appends `/v2` to an endpoint that has no path.
 fn with_path(endpoint: &str) -> String {
     match split_endpoint(endpoint) {
         Some((scheme, host)) if endpoint.len() == scheme.len() + 3 + host.len() => {
@@ -226,7 +225,7 @@ fn is_loopback(registry: &str) -> bool {
             .is_ok_and(|a| a.is_loopback())
 }
 
-/// Scheme and host (with port) of an endpoint.
+/// Splits an endpoint into its scheme and its host with port.
 fn split_endpoint(endpoint: &str) -> Option<(&str, &str)> {
     let (scheme, rest) = endpoint.split_once("://")?;
     let host = rest.split('/').next()?;

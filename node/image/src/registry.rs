@@ -1,5 +1,5 @@
-//! One registry (or mirror) over HTTP: the OCI distribution API as far as
-//! pulling needs it; `push` adds what goes the other way.
+//! OCI distribution API client for one registry or mirror. This module covers authentication and pulls, and `push` adds
+//! uploads.
 
 use std::time::Duration;
 
@@ -19,22 +19,22 @@ const MANIFEST_TYPES: &str = "application/vnd.oci.image.index.v1+json, \
     application/vnd.docker.distribution.manifest.list.v2+json, \
     application/vnd.docker.distribution.manifest.v2+json";
 
-/// The limit registries themselves set for manifests.
+/// Maximum manifest size, the same limit that registries enforce.
 const MAX_MANIFEST_BYTES: u64 = 4 * 1024 * 1024;
 const MAX_ERROR_BODY_BYTES: u64 = 64 * 1024;
 const MAX_TOKEN_BYTES: u64 = 1024 * 1024;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Without a byte for this long, a transfer has died.
+/// A transfer fails if no bytes arrive for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Of a download broken off in the middle, or a server error.
+/// Maximum attempts for a download that is interrupted or gets a server error.
 const MAX_ATTEMPTS: u32 = 3;
 const INITIAL_BACKOFF: Duration = Duration::from_millis(500);
 
-/// What a registry said, or why it said nothing.
+/// An error response from a registry, or a failure to reach it.
 #[derive(Debug, Clone)]
 pub(crate) struct RegistryError {
     pub kind: RegistryErrorKind,
-    /// `https://host: 404 Not Found: manifest unknown`.
+    /// The error message, such as `https://host: 404 Not Found: manifest unknown`.
     pub message: String,
 }
 
@@ -42,9 +42,9 @@ pub(crate) struct RegistryError {
 pub(crate) enum RegistryErrorKind {
     NotFound,
     Denied,
-    /// No answer at all, or none we can trust.
+    /// The connection failed, or the server's certificate is not trusted.
     Unreachable,
-    /// Worth another try later.
+    /// A temporary failure that can be retried.
     Transient,
     Other,
 }
@@ -58,12 +58,12 @@ impl RegistryError {
     }
 }
 
-/// A pull's conversation with one endpoint.
+/// A client session with one registry endpoint and credential.
 pub(crate) struct Session {
     client: reqwest::Client,
     endpoint: Endpoint,
     credential: Option<Credential>,
-    /// The header that the last challenge earned us.
+    /// The `Authorization` header obtained from the last challenge.
     authorization: tokio::sync::Mutex<Option<String>>,
 }
 
@@ -93,7 +93,7 @@ impl Session {
         host: &HostConfig,
         credential: Option<Credential>,
     ) -> Result<Self, RegistryError> {
-        // Whoever was first chose; ours is the workspace's.
+        // Install the workspace's crypto provider, unless one is already installed.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let failed = |e: reqwest::Error| RegistryError {
             kind: RegistryErrorKind::Other,
@@ -104,7 +104,7 @@ impl Session {
             .connect_timeout(CONNECT_TIMEOUT)
             .read_timeout(IDLE_TIMEOUT);
         if endpoint.url.starts_with("http://") {
-            // A host without certificates can still use plain registries.
+            // Skip the system CA bundle, so that plain HTTP registries work on hosts that have none.
             builder = builder.tls_certs_only(std::iter::empty());
         }
         if host.insecure_skip_verify {
@@ -151,7 +151,7 @@ impl Session {
         }
     }
 
-    /// The manifest or index of a tag or digest: its bytes and media type.
+    /// Fetches the manifest or index for a tag or digest, and returns its bytes and media type.
     pub async fn manifest(&self, version: &str) -> Result<(Vec<u8>, String), RegistryError> {
         let url = self.url("manifests", version)?;
         let response = self.get(url).await?;
@@ -165,8 +165,8 @@ impl Session {
         Ok((bytes, media_type))
     }
 
-    /// The digest that a tag stands for, where the registry says it for a HEAD: those count against no quota. Why it does
-    /// not is for the GET to find out, whose answer has words.
+    /// Returns a tag's digest from a HEAD request, which does not count against pull rate limits. On an error status it
+    /// returns `None` and leaves the diagnosis to the GET, whose response has an error body.
     pub async fn digest(&self, version: &str) -> Result<Option<String>, RegistryError> {
         let url = self.url("manifests", version)?;
         let response = self
@@ -177,7 +177,7 @@ impl Session {
         Ok(digest.and_then(|it| it.to_str().ok()).map(str::to_string))
     }
 
-    /// A small blob, verified.
+    /// Downloads a small blob into memory and verifies its digest.
     pub async fn blob(&self, name: &str, limit_bytes: u64) -> Result<Vec<u8>, RegistryError> {
         let response = self.get(self.url("blobs", name)?).await?;
         let bytes = self.body(response, limit_bytes).await?;
@@ -186,7 +186,7 @@ impl Session {
         Ok(bytes)
     }
 
-    /// Downloads a blob of known size into a file, verified.
+    /// Downloads a blob of known size to a file and verifies its digest.
     pub async fn download(
         &self,
         name: &str,
@@ -194,7 +194,7 @@ impl Session {
         target: &std::path::Path,
         progress: &PullProgress,
     ) -> Result<(), RegistryError> {
-        // What comes once more is no progress.
+        // Track the high-water mark, so that retried bytes do not count as progress twice.
         let mut high_water = 0;
         let mut reached = |bytes: u64| {
             progress.advance(bytes.saturating_sub(high_water));
@@ -235,7 +235,7 @@ impl Session {
         let mut file = tokio::fs::File::create(target).await.map_err(disk)?;
         let mut hash = Hashing::new(std::io::sink());
         while let Some(chunk) = response.chunk().await.map_err(|e| self.network(&e))? {
-            // A sink takes everything.
+            // Writing to a sink cannot fail.
             let _ = std::io::Write::write_all(&mut hash, &chunk);
             if hash.bytes > size_bytes {
                 return Err(self.other(format!(
@@ -268,7 +268,7 @@ impl Session {
         self.require_success(response).await
     }
 
-    /// Sends a request, and again if a challenge can be met.
+    /// Sends a request. On a 401 response, authenticates and retries once.
     pub async fn send_authenticated(
         &self,
         build_request: impl Fn(&reqwest::Client) -> RequestBuilder,
@@ -342,8 +342,8 @@ impl Session {
         Ok(bytes)
     }
 
-    /// The `Authorization` header that meets one of the challenges; `None`
-    /// where we have nothing to offer.
+    /// Returns an `Authorization` header that satisfies one of the challenges, or `None` if there is no suitable
+    /// credential.
     async fn authenticate(&self, challenges: &[String]) -> Result<Option<String>, RegistryError> {
         if let Some(Credential::Bearer(token)) = &self.credential {
             return Ok(Some(format!("Bearer {token}")));
@@ -364,7 +364,7 @@ impl Session {
         Ok(None)
     }
 
-    /// Exchanges what we have for a token at the realm the challenge names.
+    /// Requests a bearer token from the challenge's realm, using the session's credential.
     async fn token(&self, parameters: &str) -> Result<String, RegistryError> {
         let parameter = |name: &str| challenge_parameter(parameters, name);
         let realm = parameter("realm")
@@ -376,7 +376,7 @@ impl Session {
         let service = parameter("service").unwrap_or_default();
         let request = match &self.credential {
             Some(Credential::Identity(refresh_token)) => {
-                // The form encoding is a query string's.
+                // Form encoding is the same as query string encoding.
                 let mut form = url.clone();
                 form.query_pairs_mut()
                     .clear()
@@ -428,7 +428,7 @@ fn basic(username: &str, password: &str) -> String {
     )
 }
 
-/// `name="value"` of a challenge; values may hold commas.
+/// Returns a parameter of a `WWW-Authenticate` challenge. Quoted values may contain commas.
 fn challenge_parameter(parameters: &str, name: &str) -> Option<String> {
     let mut rest = parameters.trim();
     while !rest.is_empty() {
@@ -445,7 +445,7 @@ fn challenge_parameter(parameters: &str, name: &str) -> Option<String> {
     None
 }
 
-/// The registry's own words from its error body.
+/// Extracts the registry's error messages from a response body.
 fn error_messages(body: &[u8]) -> String {
     let parsed = serde_json::from_slice::<ErrorBody>(body)
         .map(|b| b.errors)
@@ -468,7 +468,7 @@ fn error_messages(body: &[u8]) -> String {
     }
 }
 
-/// An error with all its causes, each once.
+/// Formats an error with its source chain, omitting duplicates.
 fn chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();

@@ -1,5 +1,5 @@
-//! Several processes may use one store: a node's agent and the commands for images. What each has not finished lies in
-//! a directory of its own, locked as long as the process lives.
+//! Per-process staging directories. The node agent and the `trireme image` commands can share a store, so each keeps
+//! its incomplete work in a private directory that is locked while the process lives.
 
 use std::fs::{self, File};
 use std::io;
@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use rustix::fs::{FlockOperation, flock};
 
-/// A directory that is this process's alone, and goes with this value.
+/// A directory that is private to this process and removed on drop.
 #[derive(Debug)]
 pub struct StagingDir {
     path: PathBuf,
@@ -16,11 +16,11 @@ pub struct StagingDir {
 }
 
 impl StagingDir {
-    /// Makes one in `parent`, which is made, too.
+    /// Creates a staging directory in `parent`, creating `parent` if necessary.
     pub fn new(parent: &Path) -> io::Result<Self> {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         fs::create_dir_all(parent)?;
-        // Until it is locked, it would look abandoned.
+        // Lock the parent, because the new directory would look abandoned until it is locked itself.
         let _parent_lock = flock_exclusive(parent)?;
         loop {
             let number = NEXT.fetch_add(1, Ordering::Relaxed);
@@ -30,14 +30,14 @@ impl StagingDir {
                     let lock = flock_exclusive(&path)?;
                     return Ok(StagingDir { path, _lock: lock });
                 }
-                // Of a process that had our number before.
+                // The name was left behind by an earlier process with the same PID.
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
                 Err(error) => return Err(error),
             }
         }
     }
 
-    /// Takes over what ended processes left in `parent`: it goes when the answer is dropped.
+    /// Claims the directories that exited processes left in `parent`. They are removed when the result is dropped.
     pub fn abandoned(parent: &Path) -> io::Result<Vec<Self>> {
         if !parent.exists() {
             return Ok(Vec::new());
@@ -47,7 +47,7 @@ impl StagingDir {
         for entry in fs::read_dir(parent)?.flatten() {
             let path = entry.path();
             if !path.is_dir() {
-                // A file that an earlier release was at.
+                // Earlier releases kept temporary files directly in this directory.
                 fs::remove_file(&path)?;
                 continue;
             }
@@ -66,12 +66,12 @@ impl StagingDir {
 
 impl Drop for StagingDir {
     fn drop(&mut self) {
-        // What stays is taken away by the next one.
+        // Any leftovers are removed by the next process.
         let _ = fs::remove_dir_all(&self.path);
     }
 }
 
-/// Waits until no other process has a directory to itself; it is ours until the answer is dropped.
+/// Takes an exclusive `flock` on a directory, blocking until it is available. Dropping the returned file releases it.
 pub(crate) fn flock_exclusive(directory: &Path) -> io::Result<File> {
     let handle = File::open(directory)?;
     loop {

@@ -1,4 +1,4 @@
-//! The images of a node, or of a machine's commands.
+//! The image store of a node or of the `trireme image` commands.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -21,24 +21,24 @@ use crate::reference::Reference;
 use crate::registries::Registries;
 use crate::staging::StagingDir;
 
-/// An image that is on this node.
+/// An image in the local store.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Image {
-    /// Digest of its configuration: the same image under any name.
+    /// Digest of the image config, which identifies the image regardless of its names.
     pub id: String,
-    /// Every name it has here, normalised, tags first.
+    /// All of the image's normalized local names, tags first.
     pub references: Vec<String>,
-    /// `registry/repository@sha256:…` of its manifest, as a container status'
-    /// `imageID` shows it; equal to `id` for an image that was imported.
+    /// The manifest reference `registry/repository@sha256:...`, as reported in a container status's `imageID`. For an
+    /// imported image it equals `id`.
     pub digest_reference: String,
-    /// Layer directories, the base first.
+    /// Layer directories, base layer first.
     pub layers: Vec<PathBuf>,
     pub config: ImageConfig,
-    /// Of the unpacked layers.
+    /// Total size of the unpacked layers.
     pub size_bytes: u64,
 }
 
-/// Cheap to clone. Several processes may open one store.
+/// Handle to an image store. It is cheap to clone, and several processes can open the same store.
 #[derive(Clone)]
 pub struct ImageStore {
     pub(crate) inner: Arc<Inner>,
@@ -48,17 +48,17 @@ pub(crate) struct Inner {
     pub root: PathBuf,
     pub registries: Registries,
     pub layers: Arc<Layers>,
-    /// In a store whose images go on from here.
+    /// The blob store. It exists only in stores that build, push and export images.
     pub blobs: Option<Blobs>,
     index: IndexFile,
 }
 
 const TEMPORARY_DIR: &str = "unfinished";
-/// How often an image comes anew whose layers another process takes away meanwhile: once is rare already.
+/// Maximum pull attempts if another process concurrently removes the image's layers. Even one retry is rare.
 const MAX_PULL_ATTEMPTS: u32 = 3;
 
 impl ImageStore {
-    /// Opens (or makes) a store; what an interrupted pull left is removed.
+    /// Opens or creates a store, and removes the leftovers of interrupted pulls.
     pub fn open<'a>(
         root: &'a Path,
         registries: Registries,
@@ -66,7 +66,8 @@ impl ImageStore {
         Box::pin(async move { Self::open_with(root, registries, false) })
     }
 
-    /// The same for one that keeps all that an image is made of, so that it can be built on, pushed and exported.
+    /// Opens or creates a store that also retains blobs, so that its images can be used as build bases, pushed and
+    /// exported.
     pub fn open_with_blobs<'a>(
         root: &'a Path,
         registries: Registries,
@@ -101,7 +102,7 @@ impl ImageStore {
         })
     }
 
-    /// The image of this name (or id), if it is here. Tags are as last pulled.
+    /// Looks up a local image by reference or ID. A tag resolves to the image that was last pulled for it.
     pub fn get(&self, reference: &str) -> Result<Option<Image>, ImageError> {
         let index = self.index()?;
         if index.images.contains_key(reference) {
@@ -112,8 +113,8 @@ impl ImageStore {
         Ok(name.and_then(|n| self.image(&index, &n.id, Some(&n.digest_reference))))
     }
 
-    /// Fetches it from its registry (or mirrors): asks what the name stands for now,
-    /// downloads only layers that are not here.
+    /// Pulls an image from its registry or mirrors. It always resolves the reference again, but downloads only missing
+    /// layers.
     pub fn pull<'a>(
         &'a self,
         reference: &'a str,
@@ -122,7 +123,7 @@ impl ImageStore {
         self.pull_with_progress(reference, secrets, PullProgress::default())
     }
 
-    /// The same for who wants to know how far it has come.
+    /// Pulls an image like `pull` and reports the download progress.
     pub fn pull_with_progress<'a>(
         &'a self,
         reference: &'a str,
@@ -155,7 +156,7 @@ impl ImageStore {
         secrets: &PullSecrets,
         progress: &PullProgress,
     ) -> Result<Image, ImageError> {
-        // A store that keeps images whole may lack parts of one that it has.
+        // A store that retains blobs may lack some for an image that it has, so never treat that image as up to date.
         let local = self
             .get(&key(parsed))?
             .filter(|_| self.inner.blobs.is_none());
@@ -192,8 +193,8 @@ impl ImageStore {
         )
     }
 
-    /// Makes an image of one layer given as a plain tar archive. An image that had this name before
-    /// and has no other goes with the next `collect` that finds it unused.
+    /// Imports a single-layer image from an uncompressed tar archive. If this takes the last name of an older image,
+    /// the next `collect` removes that image once it is unused.
     pub fn import_builtin<'a>(
         &'a self,
         reference: &'a str,
@@ -230,9 +231,8 @@ impl ImageStore {
         })
     }
 
-    /// Imports a `docker save` or OCI layout archive (tar, maybe compressed);
-    /// returns the images in it. `name` is given to the one image of an archive
-    /// that names none.
+    /// Imports a `docker save` or OCI layout tar archive, which may be compressed, and returns its images. `name` names
+    /// the image of a single-image archive.
     pub fn import_archive<'a>(
         &'a self,
         archive: &'a Path,
@@ -268,7 +268,7 @@ impl ImageStore {
         })
     }
 
-    /// Takes an image of another store of this machine over, with all of its tags. Its files are shared.
+    /// Adds an image, with all of its tags, from another store on this host. Its files are hard-linked.
     pub fn share<'a>(
         &'a self,
         other: &'a ImageStore,
@@ -301,7 +301,7 @@ impl ImageStore {
         })
     }
 
-    /// Every image here, by name.
+    /// Returns all local images, sorted by name.
     pub fn list(&self) -> Result<Vec<Image>, ImageError> {
         let index = self.index()?;
         let mut list: Vec<Image> = index
@@ -313,8 +313,7 @@ impl ImageStore {
         Ok(list)
     }
 
-    /// Forgets a name (or, given an id, all of an image's names). Its layers
-    /// go with the next `collect`.
+    /// Removes a name or, given an ID, all of an image's names. The next `collect` removes unused layers.
     pub fn remove(&self, reference: &str) -> Result<(), ImageError> {
         let absent = || ImageError::Absent {
             reference: reference.to_string(),
@@ -331,7 +330,7 @@ impl ImageStore {
                     .iter()
                     .any(|(n, v)| v.id == removed.id && !n.contains('@'));
                 if !others_tagged {
-                    // A digest alone is a shadow of the tag it came with.
+                    // A digest reference is removed together with the image's last tag.
                     index.names.retain(|_, n| n.id != removed.id);
                 }
                 removed.id
@@ -343,10 +342,9 @@ impl ImageStore {
         })
     }
 
-    /// Removes images that are neither in `used` (names or ids) nor imported
-    /// by hand, and layers of no image; returns the bytes freed. Layers of
-    /// `used_layers` (directories, as containers hold them) stay even where
-    /// their name has moved on.
+    /// Garbage-collects images that are neither in `used` (names or IDs) nor manually imported, and layers that belong
+    /// to no image. Layer directories in `used_layers` are kept for their containers even if no image refers to them.
+    /// Returns the number of bytes freed.
     pub fn collect<'a>(
         &'a self,
         used: &'a BTreeSet<String>,
@@ -365,8 +363,8 @@ impl ImageStore {
         })
     }
 
-    /// Removes images that have no name any more and no container (`used` has their ids), layers of no image, and what
-    /// builds and pulls kept beside; returns the bytes freed.
+    /// Removes untagged images whose IDs are not in `used`, unreferenced layers and blobs, and stale build cache
+    /// entries. Returns the number of bytes freed.
     pub fn prune<'a>(
         &'a self,
         used: &'a BTreeSet<String>,
@@ -387,7 +385,7 @@ impl ImageStore {
         })
     }
 
-    /// Digests of all that the images here are made of.
+    /// Returns the digests of all blobs that local images refer to.
     fn blobs_needed(&self, blobs: &Blobs) -> Result<BTreeSet<String>, ImageError> {
         let manifests: Vec<String> = {
             let index = self.index()?;
@@ -414,7 +412,7 @@ impl ImageStore {
         let store = self.clone();
         blocking("garbage", move || {
             let layers = &store.inner.layers;
-            // Out of the store while nobody else changes it, deleted after that.
+            // Move the layers out of the store under the lock, and delete them after releasing it.
             let trash = store.change(|index| {
                 let kept: BTreeSet<String> = index
                     .images
@@ -450,7 +448,7 @@ impl ImageStore {
         self.inner.index.read(&self.inner.layers)
     }
 
-    /// What the store knows of the image of this id.
+    /// Returns the index record of the image with this ID.
     pub(crate) fn find(&self, id: &str) -> Result<Record, ImageError> {
         let absent = || ImageError::Absent {
             reference: id.to_string(),
@@ -492,7 +490,7 @@ impl ImageStore {
         })
     }
 
-    /// Gives an image its names. One that had them before and has no other is not kept any more.
+    /// Records an image under `names`. An older image that loses its last name becomes eligible for garbage collection.
     pub(crate) fn record(
         &self,
         id: &str,
@@ -550,7 +548,7 @@ impl ImageStore {
     }
 }
 
-/// The digest, where there is one, decides what a name stands for.
+/// Returns the index key for a reference. If the reference has a digest, the tag is ignored.
 pub(crate) fn key(reference: &Reference) -> String {
     if reference.digest.is_some() {
         Reference {

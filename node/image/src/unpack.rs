@@ -1,10 +1,8 @@
-//! Unpacking a layer into a directory, as an overlay wants it: whiteouts become
-//! 0/0 character devices, opaque directories carry `trusted.overlay.opaque`.
+//! Unpacks a layer into an OverlayFS lower directory. Whiteouts become 0/0 character devices, and opaque directories
+//! get `trusted.overlay.opaque`.
 //!
-//! The archive is not trusted. Every name is resolved beneath the directory as
-//! if that were the root of the file system (`openat2`, RESOLVE_IN_ROOT), so
-//! neither `..` nor a symlink made by an earlier entry leads outside, and the
-//! last component is never followed.
+//! The archive is untrusted. Every path is resolved with `openat2` and `RESOLVE_IN_ROOT`, so neither `..` nor a symlink
+//! from an earlier entry can escape the directory, and the last component is never followed.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -20,10 +18,9 @@ use tar::{Archive, Entry, EntryType};
 use crate::error::ImageError;
 use crate::padding::Padded;
 
-/// Entries of one layer: the largest images known have some 300,000.
+/// Maximum number of entries in a layer. The largest known images have about 300,000.
 const MAX_ENTRIES: u64 = 4_000_000;
-/// Bytes of one layer once unpacked: more than any real layer, less than a
-/// bomb of a few kilobytes can unfold to.
+/// Maximum unpacked size of a layer. It exceeds any real layer but stops decompression bombs.
 const MAX_LAYER_BYTES: u64 = 64 * 1024 * 1024 * 1024;
 
 const WHITEOUT_PREFIX: &str = ".wh.";
@@ -32,8 +29,8 @@ const METADATA_PREFIX: &str = ".wh..wh.";
 const OPAQUE_ATTRIBUTE: &str = "trusted.overlay.opaque";
 const PAX_ATTRIBUTE_PREFIX: &str = "SCHILY.xattr.";
 
-/// Unpacks a plain tar stream into the existing, empty directory `root`.
-/// Returns the bytes of its files. `layer` is for messages.
+/// Unpacks an uncompressed tar stream into the existing, empty directory `root` and returns the total size of its
+/// files. `layer` is only used in error messages.
 pub(crate) fn unpack(tar: impl Read, root: &Path, layer: &str) -> Result<u64, ImageError> {
     let handle = open_directory(root).map_err(|e| ImageError::io("open", root, e))?;
     let mut unpacker = Unpacker {
@@ -67,14 +64,14 @@ pub(crate) fn unpack(tar: impl Read, root: &Path, layer: &str) -> Result<u64, Im
 struct Unpacker {
     root: OwnedFd,
     layer: String,
-    /// The directory of the last entry: most entries share it with the next.
+    /// Cached parent directory of the previous entry, which most entries share.
     parent: Option<(PathBuf, OwnedFd)>,
-    /// Of directories, set last: making their entries changes them.
+    /// Directory modification times. They are set last, because creating entries changes them.
     times: BTreeMap<PathBuf, u64>,
     bytes: u64,
 }
 
-/// What an entry says about the file beside its content.
+/// File metadata of an archive entry.
 struct Attributes {
     mode: u32,
     uid: u32,
@@ -106,7 +103,7 @@ impl Unpacker {
         let path = relative(name).map_err(|cause| self.entry_error(name, cause))?;
         let attributes = self.attributes(entry, name)?;
         let Some(file_name) = path.file_name().map(OsStr::to_os_string) else {
-            // The root itself.
+            // This entry is the root directory itself.
             if kind.is_dir() {
                 self.set_directory_attributes(&path, &attributes)
                     .map_err(|e| self.entry_error(name, e))?;
@@ -119,7 +116,7 @@ impl Unpacker {
             .map_err(|e| self.entry_error(name, e))?;
         let done = match file_name.to_str() {
             Some(OPAQUE_MARKER) => {
-                // The descriptor's name is itself a symlink.
+                // The `/proc/self/fd` path is a symlink, so it must be followed.
                 xattr::set_deref(descriptor_path(&parent), OPAQUE_ATTRIBUTE, b"y")
             }
             Some(text) if text.starts_with(METADATA_PREFIX) => Ok(()),
@@ -132,7 +129,7 @@ impl Unpacker {
             }
             _ => self.create_entry(entry, kind, &parent, &file_name, &path, &attributes),
         };
-        // The cached parent may be the very directory that was replaced.
+        // Invalidate the cached parent, which this entry may have replaced.
         if !kind.is_file() {
             self.parent = None;
         } else {
@@ -154,7 +151,7 @@ impl Unpacker {
         let header = entry.header();
         let old = header.as_old();
         let number = |field: &[u8], value: io::Result<u64>, what: &str| {
-            // A field left blank is nought, as other readers have it.
+            // Like other tar readers, treat a blank field as zero.
             if field.iter().all(|b| matches!(b, 0 | b' ')) {
                 return Ok(0);
             }
@@ -180,7 +177,7 @@ impl Unpacker {
             };
             let text = std::str::from_utf8(value).ok();
             match key {
-                // Numbers too large for the header's own fields.
+                // PAX records override values that are too large for the tar header fields.
                 "uid" => attributes.uid = parsed(text).unwrap_or(attributes.uid),
                 "gid" => attributes.gid = parsed(text).unwrap_or(attributes.gid),
                 "mtime" => {
@@ -189,7 +186,7 @@ impl Unpacker {
                 }
                 key => {
                     if let Some(attribute) = key.strip_prefix(PAX_ATTRIBUTE_PREFIX)
-                        // The overlay's own would redirect it elsewhere.
+                        // Drop `trusted.*` attributes, which could make OverlayFS redirect to another path.
                         && !attribute.starts_with("trusted.")
                     {
                         attributes
@@ -202,7 +199,7 @@ impl Unpacker {
         Ok(attributes)
     }
 
-    /// The directory at `path`, made where missing.
+    /// Opens the directory at `path`, creating it and its parents if missing.
     fn parent(&mut self, path: &Path) -> io::Result<OwnedFd> {
         if let Some((cached, handle)) = self.parent.take()
             && cached == path
@@ -321,8 +318,8 @@ impl Unpacker {
         }
     }
 
-    /// Owner first (changing it clears what follows), then extended
-    /// attributes, then mode, then time.
+    /// Sets the owner, extended attributes, mode and modification time, in that order. The owner is first because
+    /// `chown` clears setuid bits and file capabilities.
     fn set_attributes(
         &self,
         parent: &OwnedFd,
@@ -368,13 +365,13 @@ impl Unpacker {
     }
 
     fn finish(&mut self) -> Result<(), ImageError> {
-        // Children before parents.
+        // Set the times of children before those of their parents.
         let times = std::mem::take(&mut self.times);
         for (path, modified_s) in times.iter().rev() {
             match open_dir_in_root(&self.root, path) {
                 Ok(directory) => set_time(&directory, OsStr::new("."), *modified_s)
                     .map_err(|e| self.entry_error(path.as_os_str().as_bytes(), e))?,
-                // Replaced by a later entry.
+                // A later entry replaced this directory.
                 Err(_) => continue,
             }
         }
@@ -386,7 +383,7 @@ fn parsed<T: std::str::FromStr>(text: Option<&str>) -> Option<T> {
     text.and_then(|t| t.parse().ok())
 }
 
-/// The name as a path below the root; `..` has no business in an archive.
+/// Converts an entry name to a path relative to the root, rejecting `..` components.
 fn relative(name: &[u8]) -> Result<PathBuf, &'static str> {
     if name.contains(&0) {
         return Err("the entry name contains a NUL byte");
@@ -412,7 +409,7 @@ fn open_directory(path: &Path) -> Result<OwnedFd, rustix::io::Errno> {
     )
 }
 
-/// The directory at `path`, symlinks resolved as in a chroot of `root`.
+/// Opens the directory at `path`, resolving symlinks as in a chroot of `root`.
 fn open_dir_in_root(root: &OwnedFd, path: &Path) -> Result<OwnedFd, rustix::io::Errno> {
     let path = if path.as_os_str().is_empty() {
         Path::new(".")
@@ -432,7 +429,7 @@ fn descriptor_path(directory: &OwnedFd) -> PathBuf {
     PathBuf::from(format!("/proc/self/fd/{}", directory.as_raw_fd()))
 }
 
-/// Removes what an earlier entry of the layer left at this name.
+/// Removes whatever an earlier entry of the layer created at this name.
 fn clear(parent: &OwnedFd, name: &OsStr) -> io::Result<()> {
     match rustix::fs::unlinkat(parent, name, AtFlags::empty()) {
         Ok(()) | Err(rustix::io::Errno::NOENT) => Ok(()),
@@ -443,7 +440,7 @@ fn clear(parent: &OwnedFd, name: &OsStr) -> io::Result<()> {
     }
 }
 
-/// Hides a name of the layers below; one of this layer stays.
+/// Creates a whiteout that hides `name` in lower layers. An entry of this layer with that name is kept.
 fn whiteout(parent: &OwnedFd, name: &str) -> io::Result<()> {
     match rustix::fs::mknodat(
         parent,
@@ -474,8 +471,7 @@ fn set_time(parent: &OwnedFd, name: &OsStr, modified_s: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// Opens a regular file beneath `root`, every symlink resolved as if `root`
-/// were `/`. `None` where a whiteout hides it.
+/// Opens a regular file under `root`, resolving symlinks as if `root` were `/`. Returns `None` if it is a whiteout.
 pub(crate) fn open_in_root(root: &Path, name: &str) -> io::Result<Option<File>> {
     let directory = open_directory(root)?;
     let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
@@ -491,7 +487,7 @@ pub(crate) fn open_in_root(root: &Path, name: &str) -> io::Result<Option<File>> 
         FileType::CharacterDevice => return Ok(None),
         _ => return Err(io::Error::other("not a regular file")),
     }
-    // Not blocking: the name may have become a fifo meanwhile.
+    // Open in non-blocking mode, in case the file was replaced by a FIFO in the meantime.
     let file = rustix::fs::openat2(
         &directory,
         name,

@@ -1,32 +1,32 @@
-//! Who a container runs as: names resolved against the image's own files.
+//! Resolves a container's user and group names against the image's `/etc/passwd` and `/etc/group`.
 
 use std::path::PathBuf;
 
 use crate::error::ImageError;
 
-/// Numbers for a user as an image or a pod writes it.
+/// The numeric IDs of a user specified by an image or pod.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ResolvedUser {
     pub uid: u32,
     pub gid: u32,
-    /// Groups of the image's `/etc/group` that list the user.
+    /// Groups in the image's `/etc/group` that list the user as a member.
     pub supplemental_gids: Vec<u32>,
-    /// From `/etc/passwd`; for `HOME`.
+    /// Home directory from `/etc/passwd`, used for `HOME`.
     pub home: Option<String>,
 }
 
-/// Resolves `user`, `uid`, `user:group` or any mix (empty is root) against
-/// `/etc/passwd` and `/etc/group` as the layers (base first) show them.
+/// Resolves `user`, `uid`, `user:group` or any mix of names and IDs against `/etc/passwd` and `/etc/group` in the
+/// layers (base layer first). An empty string means root.
 pub fn resolve_user(layers: &[PathBuf], user: &str) -> Result<ResolvedUser, ImageError> {
     let passwd = read_from_layers(layers, "etc/passwd")?;
     let group = read_from_layers(layers, "etc/group")?;
     resolve(&passwd, &group, user)
 }
 
-/// Larger account files than this are no account files.
+/// Maximum number of bytes read from `/etc/passwd` or `/etc/group`.
 const MAX_ACCOUNT_FILE_BYTES: u64 = 4 * 1024 * 1024;
 
-/// The file as the topmost layer has it; empty where none has.
+/// Reads a file from the topmost layer that has it. Returns an empty string if none does.
 fn read_from_layers(layers: &[PathBuf], name: &str) -> Result<String, ImageError> {
     use std::io::Read;
     for layer in layers.iter().rev() {
@@ -38,7 +38,7 @@ fn read_from_layers(layers: &[PathBuf], name: &str) -> Result<String, ImageError
                     .map_err(|e| ImageError::io("read", layer.join(name), e))?;
                 return Ok(String::from_utf8_lossy(&bytes).into_owned());
             }
-            // Removed by this layer.
+            // This layer deletes the file with a whiteout.
             Ok(None) => return Ok(String::new()),
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => {}
             Err(e) => return Err(ImageError::io("open", layer.join(name), e)),
@@ -107,7 +107,7 @@ fn resolve(passwd: &str, group: &str, user: &str) -> Result<ResolvedUser, ImageE
                 }
             };
         }
-        // Naming a group replaces the account's own groups, as in Docker.
+        // As in Docker, the user's supplementary groups apply only if no group was specified.
         None => {
             if let Some(name) = name {
                 resolved.supplemental_gids = groups

@@ -1,5 +1,4 @@
-//! Images from Dockerfiles, as far as no program runs; and where they go from here: archives, a real registry, the
-//! stores of nodes.
+//! Tests of Dockerfile builds with a fake `RUN` executor, and of exporting, pushing and sharing the built images.
 
 mod support;
 
@@ -15,7 +14,7 @@ use trireme_image::{
     RunRequest, RunResult,
 };
 
-/// Runs nothing: what a program would change is written by the test.
+/// A fake executor that runs nothing. The test supplies the file changes of each `RUN`.
 #[derive(Default)]
 struct FakeExecutor {
     events: Mutex<Vec<String>>,
@@ -107,7 +106,7 @@ async fn open(root: &Path, registries: &str) -> ImageStore {
         .expect("open")
 }
 
-/// The file as the topmost layer has it.
+/// Returns the host path of a file in the topmost layer that contains it.
 fn find(image: &Image, path: &str) -> PathBuf {
     let paths = image.layers.iter().rev().map(|layer| layer.join(path));
     paths
@@ -165,7 +164,7 @@ async fn builds_layers_and_reuses_cache() {
         b"packed"
     );
 
-    // The same again, and in another store: times of directories do not count.
+    // Rebuilding, even in another store, yields the same image, because directory times are ignored.
     let again = fixture.build("app:2", &executor).await.expect("built");
     assert_eq!(again.id, image.id);
     assert_eq!(
@@ -178,7 +177,7 @@ async fn builds_layers_and_reuses_cache() {
     let other = other.build(&options, &executor).await.expect("built");
     assert_eq!(other.id, image.id);
 
-    // Only what follows a change is done again.
+    // Only the instructions from the changed one onwards are executed again.
     executor.events();
     fixture.write("Dockerfile", DOCKERFILE.replace("7:8", "7:9"));
     let changed = fixture.build("app:1", &executor).await.expect("built");
@@ -218,7 +217,7 @@ async fn run_changes_become_a_layer() {
             "[\"again\"] X=1 Y=1 /"
         ]
     );
-    // Both programs made the same layer, which an overlay takes once.
+    // Both commands produced the same layer, which is stacked only once.
     assert_eq!(image.layers.len(), 2);
     assert!(find(&image, "it").is_file());
     assert!(!image.layers[1].join("proc").exists());
@@ -317,7 +316,7 @@ async fn built_images_can_be_pushed_exported_and_shared() {
         "again"
     );
 
-    // A store that has never seen it, and a tool of others.
+    // Both a fresh store and skopeo can read the pushed image.
     let other = open(&fixture.scratch.path().join("other"), &yaml).await;
     let pulled = other.pull(&name, &none).await.expect("pulled");
     assert_eq!(pulled.id, built.id);
@@ -325,7 +324,7 @@ async fn built_images_can_be_pushed_exported_and_shared() {
     let reference = format!("docker://{name}");
     run(Command::new("skopeo").args(["inspect", "--tls-verify=false", &reference]));
 
-    // Built on: the base's layers are pushed as they came.
+    // When an image is built on a pulled base, the base's layer blobs are pushed unchanged.
     fixture.write("Dockerfile", format!("FROM {name}\nCOPY file /second"));
     let next = format!("{}/team/app:2", registry.address);
     let options = fixture.options(&next);
@@ -336,7 +335,7 @@ async fn built_images_can_be_pushed_exported_and_shared() {
     assert_eq!(second.layers.len(), 2);
     other.push(&next, &none).await.expect("pushed");
 
-    // By an archive, which others read, too.
+    // An exported archive can be imported again, and skopeo can read it.
     let archive = fixture.scratch.path().join("archive.tar");
     let file = std::fs::File::create(&archive).expect("file");
     other
@@ -359,7 +358,7 @@ async fn built_images_can_be_pushed_exported_and_shared() {
         run(Command::new("skopeo").args(["--insecure-policy", "copy", "--quiet", &from, &to]));
     }
 
-    // A node shares the files, and keeps them when the image is gone here.
+    // A node's store hard-links the files and keeps them after the source image is removed.
     let node = open_node(&fixture.scratch.path().join("node")).await;
     let second_process = open_node(&fixture.scratch.path().join("node")).await;
     assert!(second_process.list().expect("list").is_empty());

@@ -1,5 +1,5 @@
-//! What docker-registry does not do by itself: bearer tokens, lies about
-//! content, and counting who asks for what.
+//! Pull tests against a mock registry, for cases that docker-registry cannot produce: bearer tokens, corrupt content
+//! and request counting.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -11,14 +11,14 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use trireme_image::{ImageError, ImageStore, PullProgress, PullSecrets, Registries};
 
-/// A registry of one image, in memory.
+/// An in-memory registry that serves one image.
 #[derive(Default)]
 struct Stub {
-    /// Path to content.
+    /// Response bodies by request path.
     content: BTreeMap<String, Vec<u8>>,
-    /// Ask for a token first, granted to `user:s3cret`.
+    /// If true, requests need a bearer token, which is issued to `user:s3cret`.
     bearer: bool,
-    /// Requests as they came, with their query.
+    /// Received requests, including their query strings.
     seen: Mutex<Vec<String>>,
 }
 
@@ -27,7 +27,7 @@ fn digest(bytes: &[u8]) -> String {
 }
 
 impl Stub {
-    /// `app:v1` with one layer compressed by `compress`.
+    /// Creates a registry that serves `app:v1`, with one layer compressed by `compress`.
     fn with_layer(compress: impl Fn(&[u8]) -> Vec<u8>) -> Self {
         let mut tar = tar::Builder::new(Vec::new());
         let mut header = tar::Header::new_gnu();
@@ -60,7 +60,7 @@ impl Stub {
     }
 
     fn blob_path(&self) -> String {
-        // The blob that is not JSON.
+        // The layer is the only blob that is not JSON.
         self.content
             .iter()
             .find(|(_, c)| !c.starts_with(b"{"))
@@ -211,7 +211,7 @@ async fn concurrent_pulls_download_a_layer_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn digest_and_size_mismatches_are_rejected() {
-    // A blob that is not its digest's.
+    // A blob that does not match its digest.
     let mut stub = Stub::with_layer(|plain| plain.to_vec());
     let path = stub.blob_path();
     stub.content.get_mut(&path).expect("blob")[600] ^= 1;
@@ -229,7 +229,7 @@ async fn digest_and_size_mismatches_are_rejected() {
     );
     assert_eq!(images.get(&name).expect("get"), None);
 
-    // A blob longer than announced.
+    // A blob that is longer than the manifest declares.
     let mut stub = Stub::with_layer(|plain| plain.to_vec());
     let path = stub.blob_path();
     stub.content
@@ -244,7 +244,7 @@ async fn digest_and_size_mismatches_are_rejected() {
         .expect_err("pulled");
     assert!(error.to_string().contains("longer than"), "{error}");
 
-    // A layer that is not the configuration's.
+    // A layer that does not match the diff ID in the image config.
     let mut stub = Stub::with_layer(gzip);
     let manifest = stub.content["/v2/app/manifests/v1"].clone();
     let other = gzip(&[0; 1024]);
@@ -271,7 +271,7 @@ async fn digest_and_size_mismatches_are_rejected() {
         .await
         .expect_err("pulled");
     assert!(matches!(error, ImageError::Digest { .. }), "{error}");
-    // Every store that is open has a directory of its own there.
+    // Each open store has its own staging directory there.
     let left = std::fs::read_dir(root.path().join("unfinished"))
         .expect("list")
         .flat_map(|own| std::fs::read_dir(own.expect("entry").path()).expect("list"))
@@ -320,7 +320,7 @@ async fn unchanged_image_is_not_downloaded_again() {
     assert_eq!(images.pull(&name, &none).await.expect("pull"), first);
     assert_eq!((stub.requests("HEAD "), stub.requests("GET ")), (1, 0));
 
-    // The same name where it stands for something else.
+    // The tag now resolves to a different manifest.
     let moved = serve(Arc::new(Stub::with_layer(|plain| plain.to_vec()))).await;
     let yaml = format!("mirrors: {{\"{address}\": {{endpoint: [\"http://{moved}\"]}}}}");
     let registries = Registries::parse(&yaml, Path::new("registries.yaml")).expect("yaml");

@@ -1,4 +1,4 @@
-//! Against a real registry: Debian's docker-registry.
+//! Pull and import tests against a real registry, Debian's docker-registry.
 
 mod support;
 
@@ -82,7 +82,7 @@ async fn plain_http_by_registries_yaml() {
     let digest = image.digest_reference.clone();
     assert!(digest.starts_with(&format!("{}/team/app@sha256:", registry.address)));
 
-    // By digest, by the default tag, by id: one image, nothing downloaded anew.
+    // The digest, the default tag and the ID all resolve to the same image without another download.
     assert_eq!(
         images.get(&digest).expect("get").expect("there").id,
         image.id
@@ -99,13 +99,13 @@ async fn plain_http_by_registries_yaml() {
     let pinned = images.pull(&digest, &none).await.expect("pull by digest");
     assert_eq!(pinned.id, image.id);
 
-    // It is there after a restart.
+    // The image persists across a restart.
     drop(images);
     let images = store(&root, &plain_mirror(&registry)).await;
     check_content(&images.get(&name).expect("get").expect("there"));
     assert_eq!(images.list().expect("list").len(), 1);
 
-    // The registry's own words.
+    // The error includes the registry's message.
     let error = images
         .pull(&format!("{}/team/app:nosuch", registry.address), &none)
         .await
@@ -121,7 +121,7 @@ async fn plain_http_by_registries_yaml() {
     let wrong = format!("{}/team/app@sha256:{}", registry.address, "0".repeat(64));
     assert!(images.pull(&wrong, &none).await.is_err());
 
-    // Collected only when nobody uses it.
+    // The image is garbage-collected only when it is unused.
     let used = BTreeSet::from([name.clone()]);
     assert_eq!(
         images
@@ -143,7 +143,7 @@ async fn plain_http_by_registries_yaml() {
         .await
         .expect("collect");
     assert!(!image.layers[0].exists());
-    // And comes back whole.
+    // Pulling again restores the complete image.
     check_content(&images.pull(&name, &none).await.expect("pull again"));
     images.remove(&name).expect("remove");
     assert!(matches!(
@@ -179,7 +179,7 @@ async fn tls_and_basic_authentication() {
         "{error}"
     );
 
-    // `user:s3cret` and `user:wrong`.
+    // The secrets below encode `user:wrong` and `user:s3cret`.
     let secret = |auth: &str| {
         let mut secrets = PullSecrets::none();
         let json = format!(
@@ -202,7 +202,7 @@ async fn tls_and_basic_authentication() {
         .expect("pull");
     check_content(&image);
 
-    // From registries.yaml, without checking the certificate.
+    // Use credentials from `registries.yaml` and skip certificate verification.
     let insecure = format!(
         "configs: {{\"{}\": {{auth: {{username: user, password: s3cret}}, tls: {{insecure_skip_verify: true}}}}}}",
         registry.address
@@ -215,7 +215,7 @@ async fn tls_and_basic_authentication() {
             .expect("pull"),
     );
 
-    // A stranger's certificate is refused, in words.
+    // An untrusted certificate is rejected with a descriptive error.
     let images = store(&work.path().join("three"), "").await;
     let error = images
         .pull(&name, &PullSecrets::none())
@@ -237,7 +237,7 @@ async fn mirrors_fail_over_and_rewrite_names() {
     let work = tempfile::tempdir().expect("directory");
     let layout = make_layout(work.path());
     registry.push(&layout, "v1", "mirrored/tool:latest", &[]);
-    // The first endpoint is dead: the next is asked.
+    // The first endpoint is unreachable, so the next one is tried.
     let yaml = format!(
         "mirrors:\n  docker.io:\n    endpoint: [\"http://127.0.0.1:1\", \"http://{}\"]\n    \
          rewrite: {{\"^library/(.*)\": \"mirrored/$1\"}}\n",
@@ -290,7 +290,7 @@ async fn archives_are_imported() {
     );
     check_content(&imported[0]);
 
-    // Imported by hand stays, used or not.
+    // Manually imported images are kept even if unused.
     images
         .collect(&BTreeSet::new(), &BTreeSet::new())
         .await
@@ -350,7 +350,7 @@ async fn builtin_images_need_no_registry() {
         std::fs::read(image.layers[0].join("hello")).expect("file"),
         b"hello"
     );
-    // A newer program takes the name over; the old image goes once nobody uses it.
+    // A newer image takes over the name. The old one is collected once it is unused.
     let mut newer = tar::Builder::new(Vec::new());
     header.set_size(6);
     newer

@@ -1,22 +1,22 @@
-//! What the agent is asked to begin, and what it tells the user.
+//! The actions that the agent executes for a pod, and the pod events that it records.
 
 use crate::runtime::Outcome;
 use k8s_openapi::api::core::v1::LifecycleHandler;
 use serde::{Deserialize, Serialize};
 
-/// Which probe.
+/// The kind of a container probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum ProbeKind {
-    /// Has it come up?
+    /// Checks whether the container has started.
     Startup,
-    /// Is it alive?
+    /// Checks whether the container must be restarted.
     Liveness,
-    /// May it get traffic?
+    /// Checks whether the container can receive traffic.
     Readiness,
 }
 
 impl ProbeKind {
-    /// `Startup`, `Liveness`, `Readiness`: as events spell it.
+    /// Returns the name used in events: `Startup`, `Liveness` or `Readiness`.
     pub fn title(self) -> &'static str {
         match self {
             ProbeKind::Startup => "Startup",
@@ -26,60 +26,60 @@ impl ProbeKind {
     }
 }
 
-/// Which lifecycle hook.
+/// The kind of a lifecycle hook.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HookKind {
-    /// After the container's start.
+    /// Runs after the container starts.
     PostStart,
-    /// Before it is asked to end.
+    /// Runs before the container receives its stop signal.
     PreStop,
 }
 
-/// Why a container is stopped.
+/// The reason for stopping a container.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StopReason {
-    /// The pod ends.
+    /// The pod is terminating.
     PodEnds,
-    /// Its liveness probe failed too often.
+    /// The liveness probe reached its failure threshold.
     Liveness,
-    /// Its startup probe failed too often.
+    /// The startup probe reached its failure threshold.
     Startup,
-    /// Its postStart hook failed.
+    /// The postStart hook failed.
     PostStart,
-    /// It runs in namespaces that are gone.
+    /// The pod sandbox was lost.
     SandboxLost,
-    /// The pod names another image than the one it runs.
+    /// The image in the pod spec differs from the running one.
     ImageChanged,
-    /// It takes what it was granted only at its start.
+    /// A resize requires a container restart.
     Resized,
-    /// The end of another container has all of them begin anew.
+    /// Another container's exit triggered `RestartAllContainers`.
     AllRestart,
 }
 
-/// Normal or Warning.
+/// The type of a Kubernetes event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EventType {
-    /// As it should be.
+    /// An expected occurrence.
     Normal,
-    /// Somebody should look.
+    /// A problem that may need attention.
     Warning,
 }
 
 /// An event about the pod.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EventRecord {
-    /// Normal or Warning.
+    /// The event type.
     pub event_type: EventType,
-    /// For instance `BackOff`.
+    /// The event reason, for example `BackOff`.
     pub reason: String,
-    /// For a person.
+    /// The human-readable message.
     pub message: String,
-    /// The container that it is about, by name.
+    /// Name of the container that the event concerns, if any.
     pub container: Option<String>,
 }
 
 impl EventRecord {
-    /// As it should be.
+    /// Creates a `Normal` event.
     pub fn normal(reason: &str, message: String, container: Option<&str>) -> Self {
         EventRecord {
             event_type: EventType::Normal,
@@ -89,7 +89,7 @@ impl EventRecord {
         }
     }
 
-    /// Somebody should look.
+    /// Creates a `Warning` event.
     pub fn warning(reason: &str, message: String, container: Option<&str>) -> Self {
         EventRecord {
             event_type: EventType::Warning,
@@ -98,118 +98,120 @@ impl EventRecord {
     }
 }
 
-/// One thing to begin. The answer to each, where there is one, is a [`crate::Report`].
+/// An action for the agent to start. Its result, if any, is a [`crate::Report`].
 #[derive(Clone, Debug, PartialEq)]
 pub enum Action {
-    /// Give the pod the devices that its containers ask for. Answer: `DevicesAllocated` or `DeviceAllocationFailed`.
+    /// Allocates the devices that the pod's containers request. Result: `DevicesAllocated` or `DeviceAllocationFailed`.
     AllocateDevices,
-    /// Others may have its devices. No answer.
+    /// Releases the pod's devices. No result.
     ReleaseDevices,
-    /// Have its claims of devices prepared, and set up every volume. Answer: `VolumesReady`, `ClaimsFailed` or `VolumesFailed`.
+    /// Prepares the pod's ResourceClaims and sets up all volumes. Result: `VolumesReady`, `ClaimsFailed` or
+    /// `VolumesFailed`.
     PrepareVolumes,
-    /// Make the shared namespaces and the pod's network. Answer: `SandboxReady` or `SandboxFailed`.
+    /// Creates the pod sandbox: its shared namespaces and network. Result: `SandboxReady` or `SandboxFailed`.
     CreateSandbox,
-    /// See that a container's image is present, by its pull policy. Answer: `Image`.
+    /// Ensures that a container's image is present, according to its pull policy. Result: `Image`.
     EnsureImage {
-        /// The container.
+        /// The container name.
         container: String,
-        /// The image as the pod names it.
+        /// The image reference from the pod spec.
         image: String,
-        /// `Always`, `IfNotPresent` or `Never`.
+        /// The pull policy: `Always`, `IfNotPresent` or `Never`.
         policy: String,
     },
-    /// Create and start a container. Answer: `Started` or `StartFailed`, later `Exited`.
+    /// Creates and starts a container. Result: `Started` or `StartFailed`, and later `Exited`.
     Start {
-        /// The container.
+        /// The container name.
         container: String,
-        /// Which instance, from 0. Instances below `attempt - 1` may be removed.
+        /// The attempt number, starting at 0. Attempts below `attempt - 1` may be removed.
         attempt: u32,
-        /// The image as the pod names it.
+        /// The image reference from the pod spec.
         image: String,
-        /// Identifier of the image, as `EnsureImage` answered.
+        /// The image ID that `EnsureImage` returned.
         image_id: String,
     },
-    /// Run a lifecycle hook. Answer: `HookDone`.
+    /// Runs a lifecycle hook. Result: `HookDone`.
     Hook {
-        /// The container.
+        /// The container name.
         container: String,
-        /// The instance.
+        /// The attempt number.
         attempt: u32,
-        /// Which hook.
+        /// The kind of hook.
         kind: HookKind,
-        /// What to do.
+        /// The hook's handler from the pod spec.
         handler: Box<LifecycleHandler>,
-        /// Seconds after which it is given up; none: no limit.
+        /// Timeout in seconds, or `None` for no limit.
         timeout_s: Option<u64>,
     },
-    /// Probe once. Answer: `Probe`.
+    /// Runs a probe once. Result: `Probe`.
     Probe {
-        /// The container.
+        /// The container name.
         container: String,
-        /// The instance.
+        /// The attempt number.
         attempt: u32,
-        /// Which probe.
+        /// The kind of probe.
         kind: ProbeKind,
     },
-    /// Give running containers, and the pod as a whole, what was granted. Answer: `Resized`.
+    /// Applies the allocated resources to running containers and to the pod cgroup. Result: `Resized`.
     Resize {
-        /// Those that take it while they run: names and instances.
+        /// Names and attempts of the containers that are resized without a restart.
         containers: Vec<(String, u32)>,
-        /// No other container needs what it had before.
+        /// True if no other container still needs its old resources, so the pod cgroup gets its final limits.
         last: bool,
     },
-    /// Bookkeeping: the container is to end. What follows is in later plans.
+    /// State change only: marks the container as stopping. Later plans contain the individual steps.
     Stop {
-        /// The container.
+        /// The container name.
         container: String,
-        /// The instance.
+        /// The attempt number.
         attempt: u32,
-        /// Why.
+        /// The reason for stopping.
         reason: StopReason,
-        /// Seconds until it is killed.
+        /// Grace period in seconds before the container is killed.
         grace_s: u64,
     },
-    /// Send a signal to the container's first process. The answer is its exit.
+    /// Sends a signal to the container's init process. The result is the container's exit.
     Signal {
-        /// The container.
+        /// The container name.
         container: String,
-        /// The instance.
+        /// The attempt number.
         attempt: u32,
-        /// Its name, `SIGTERM` or what the pod or image says instead; `SIGKILL` is for everything
-        /// in the container.
+        /// The signal name: `SIGTERM`, or the stop signal of the pod spec or image. `SIGKILL` goes to all processes in
+        /// the container.
         signal: String,
         /// Seconds until `SIGKILL` follows.
         grace_s: u64,
     },
-    /// Bookkeeping: the pod is to end, with a decision about its phase or without.
+    /// State change only: marks the pod as terminating, optionally with its final phase.
     Terminate {
-        /// Seconds until everything is killed.
+        /// Grace period in seconds before all containers are killed.
         grace_s: u64,
-        /// A decision for the whole pod.
+        /// The pod's final phase and reason, if already decided.
         outcome: Option<Outcome>,
     },
-    /// Take down the namespaces and the network. Answer: `SandboxRemoved`.
+    /// Removes the pod sandbox and its network. Result: `SandboxRemoved`.
     RemoveSandbox,
-    /// Give up its claims of devices, and remove every volume. Answer: `VolumesRemoved`.
+    /// Releases the pod's ResourceClaims and removes all volumes. Result: `VolumesRemoved`.
     RemoveVolumes,
-    /// Report the status, then delete the API object (grace 0, this uid). Answer: `Deleted` or
-    /// `DeleteFailed`.
+    /// Writes the status, then deletes the Pod object with a zero grace period and a UID precondition. Result:
+    /// `Deleted` or `DeleteFailed`.
     DeleteObject,
-    /// Remove every trace of the pod from this node: the last action.
+    /// Removes all of the pod's state from this node. This is the last action.
     CleanUp,
-    /// Tell the user. No answer.
+    /// Records an event. No result.
     Event(EventRecord),
-    /// Bookkeeping: all containers have ended in order to run again, from the first init container on.
+    /// State change only: all containers have stopped for `RestartAllContainers`, and the pod starts again from its
+    /// first init container.
     RestartAll,
-    /// Bookkeeping: the wait between restarts was told of.
+    /// State change only: the `BackOff` event for this restart delay was recorded.
     BackOffReported {
-        /// The container.
+        /// The container name.
         container: String,
     },
 }
 
 impl Action {
-    /// Whether there is more of the pod afterwards.
+    /// Returns true if the action creates or acquires something for the pod.
     pub fn creates_resources(&self) -> bool {
         match self {
             Action::AllocateDevices

@@ -1,16 +1,16 @@
-//! Whether a node takes a pod that was bound to it: the scheduler may have decided on an old view.
+//! Kubelet admission: checks that a pod bound to this node fits, since the scheduler may have used stale data.
 
 use crate::runtime::Outcome;
 use k8s_openapi::api::core::v1::{Node, NodeSelectorRequirement, NodeSelectorTerm, Pod};
 use std::collections::BTreeMap;
 use trireme_model::quantity::Quantity;
 
-/// A pod's requests: milli-CPU, bytes of memory, bytes of ephemeral storage.
+/// A pod's CPU and memory requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Requests {
-    /// Thousandths of a CPU.
+    /// CPU in millicores.
     pub cpu_milli: i128,
-    /// Bytes.
+    /// Memory in bytes.
     pub memory_bytes: i128,
 }
 
@@ -21,8 +21,8 @@ pub(crate) fn amount(
     Quantity::parse(&pod_list?.get(name)?.0).ok()
 }
 
-/// The effective request of a pod: application containers and sidecars together, or the largest
-/// init container with the sidecars before it, whichever is more.
+/// Returns a pod's effective requests: the larger of the sum of app containers and sidecars, and the largest init
+/// container plus the sidecars that start before it.
 pub fn requests(pod: &Pod) -> Requests {
     let Some(spec) = &pod.spec else {
         return Requests::default();
@@ -57,7 +57,7 @@ pub fn requests(pod: &Pod) -> Requests {
     }
     let total = spec.containers.iter().map(of).fold(sidecars, add);
     let mut total = max(total, peak);
-    // What the pod asks for as a whole replaces the sum.
+    // Pod-level requests replace the sum.
     let own = spec.resources.as_ref().and_then(|it| it.requests.as_ref());
     if let Some(cpu) = amount(own, "cpu") {
         total.cpu_milli = cpu.milli();
@@ -65,7 +65,7 @@ pub fn requests(pod: &Pod) -> Requests {
     if let Some(memory) = amount(own, "memory") {
         total.memory_bytes = memory.value();
     }
-    // What its runtime class takes beside it.
+    // Add the RuntimeClass's pod overhead.
     let overhead = |name| amount(spec.overhead.as_ref(), name);
     let pod_overhead = Requests {
         cpu_milli: overhead("cpu").map_or(0, |q| q.milli()),
@@ -82,9 +82,9 @@ fn reject(reason: &str, message: String) -> Result<(), Outcome> {
     })
 }
 
-/// Admits the pod beside those that already run here, or says why not.
+/// Admits the pod, or returns the reason for rejecting it.
 ///
-/// `others` are the pods that the node has admitted and that have not ended.
+/// `others` are the pods that the node has admitted and that have not terminated.
 pub fn admit(node: &Node, others: &[&Pod], pod: &Pod) -> Result<(), Outcome> {
     let labels = node.metadata.labels.clone().unwrap_or_default();
     let name = node.metadata.name.clone().unwrap_or_default();
@@ -155,7 +155,7 @@ pub fn admit(node: &Node, others: &[&Pod], pod: &Pod) -> Result<(), Outcome> {
     Ok(())
 }
 
-/// Ports of the node that a pod takes: protocol, address (empty: all) and number.
+/// Returns a pod's host ports as protocol, host IP (empty for all) and port number.
 fn host_ports(pod: &Pod) -> impl Iterator<Item = (&str, &str, i32)> {
     let containers = pod.spec.iter().flat_map(|spec| {
         let init = spec.init_containers.iter().flatten();
@@ -177,7 +177,7 @@ fn ports_conflict(one: (&str, &str, i32), other: (&str, &str, i32)) -> bool {
     (one.0, one.2) == (other.0, other.2) && same_address
 }
 
-/// Whether the pod's node selector and required node affinity choose a node with these labels.
+/// Returns true if the pod's node selector and required node affinity match a node with these labels.
 pub fn matches_node(pod: &Pod, labels: &BTreeMap<String, String>, node_name: &str) -> bool {
     let Some(spec) = &pod.spec else { return true };
     let selector = spec.node_selector.as_ref();

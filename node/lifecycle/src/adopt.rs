@@ -1,4 +1,4 @@
-//! Taking over after a restart of the agent: what was under way is not any more.
+//! Recovers a pod's runtime state after an agent restart, by resetting the actions that were in progress.
 
 use crate::devices::DeviceState;
 use crate::runtime::{
@@ -6,7 +6,8 @@ use crate::runtime::{
 };
 use jiff::Timestamp;
 
-/// Done again at once; and if the pod is to end first, what is there of it is taken away.
+/// Returns the state of an interrupted volume setup. It is retried immediately, or cleaned up if the pod terminates
+/// first.
 pub(crate) fn interrupted_volume_state() -> VolumeState {
     VolumeState::Failed(Failure {
         reason: "FailedMount".to_owned(),
@@ -17,10 +18,10 @@ pub(crate) fn interrupted_volume_state() -> VolumeState {
 }
 
 impl PodRuntime {
-    /// Forgets what a previous agent had begun and nobody will report on. Containers stay as they
-    /// are: the agent reports `Started`, `Exited` or `StartFailed` for what it finds.
+    /// Resets the actions that the previous agent started and that will never report. Containers are left unchanged;
+    /// the agent reports `Started`, `Exited` or `StartFailed` for those that it finds.
     ///
-    /// `known` says whether the runtime knows an instance of a container, by name and attempt.
+    /// `exists` returns true if the runtime has the container with this name and attempt.
     pub fn adopt(&mut self, exists: impl Fn(&str, u32) -> bool) {
         if self.devices == DeviceState::Asked {
             self.devices = DeviceState::Doubtful;
@@ -58,7 +59,7 @@ impl PodRuntime {
                     stopping,
                     ..
                 } => {
-                    // A hook whose end nobody saw runs again: hooks are promised at least once.
+                    // Run an unfinished hook again, since hooks are delivered at least once.
                     if *post_start == Some(false) {
                         *post_start = None;
                     }

@@ -1,4 +1,4 @@
-//! The pod's conditions, with transition times that move only when the condition does.
+//! Computes a pod's conditions. A transition time changes only when the condition's status does.
 
 use crate::runtime::{PodRuntime, SandboxState};
 use crate::spec::{ContainerClass, SpecContainer};
@@ -7,7 +7,7 @@ use crate::{eviction, phase, resize, restart};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodCondition, PodStatus};
 
-/// What a condition says: status, reason, message.
+/// A condition's status, reason and message.
 struct ConditionState(bool, &'static str, String);
 
 impl ConditionState {
@@ -40,7 +40,7 @@ pub(crate) fn conditions(
         ("Ready", ready),
         ("ContainersReady", containers_ready),
     ];
-    // Jobs tell by it that the pod was not at fault.
+    // Jobs use this condition to recognize that the pod did not cause the failure.
     if let Some(outcome) = runtime
         .outcome
         .as_ref()
@@ -149,7 +149,7 @@ fn initialized(phase: &str, containers: &[SpecContainer], runtime: &PodRuntime) 
     ConditionState(false, "ContainersNotInitialized", message)
 }
 
-/// Application containers and sidecars count (KEP-753); init containers that end do not.
+/// Computes `ContainersReady` from app containers and sidecars (KEP-753). Regular init containers do not count.
 fn containers_ready(
     phase: &str,
     containers: &[SpecContainer],
@@ -178,7 +178,7 @@ fn containers_ready(
     ConditionState(false, "ContainersNotReady", message)
 }
 
-/// Readiness gates: conditions that others set.
+/// Evaluates the pod's readiness gates, whose conditions are set by other controllers.
 fn readiness_gates(pod: &Pod) -> ConditionState {
     let gates = pod.spec.as_ref().and_then(|s| s.readiness_gates.as_ref());
     let set = pod.status.as_ref().and_then(|s| s.conditions.as_ref());

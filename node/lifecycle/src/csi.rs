@@ -1,6 +1,7 @@
-//! Volumes that storage drivers mount: what a driver is told of one, by the kubelet's rules for the Container Storage Interface.
+//! CSI volumes: derives the arguments of driver calls from API objects, following the kubelet's rules for the Container
+//! Storage Interface.
 //!
-//! The words for kinds of access are the interface's own.
+//! Access mode names are those of the CSI specification.
 
 use std::collections::BTreeMap;
 
@@ -12,17 +13,17 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use trireme_model::volumes::digest;
 
-/// A volume, as a node asks its driver for it.
+/// A CSI volume, with everything needed to call its driver.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct CsiVolume {
-    /// The PersistentVolume's name, or how the pod calls the volume that it describes itself.
+    /// The PersistentVolume's name, or the volume name for an inline volume.
     pub name: String,
     pub driver: String,
-    /// How the driver calls it.
+    /// The volume handle, which is the driver's ID for the volume.
     pub handle: String,
-    /// The pod describes it, and it goes with the pod.
+    /// True for an inline ephemeral volume, which is deleted with its pod.
     pub inline: bool,
-    /// Pods get it as a device, without a file system.
+    /// True for a raw block volume.
     #[serde(default)]
     pub block: bool,
     pub fs_type: String,
@@ -30,7 +31,7 @@ pub struct CsiVolume {
     pub mount_options: Vec<String>,
     pub access_modes: Vec<String>,
     pub read_only: bool,
-    /// What the driver has to know to stage, to publish and to expand it.
+    /// The Secret for `NodeStageVolume`. The next two fields are for publishing and expanding.
     pub stage_secret: Option<SecretReference>,
     pub publish_secret: Option<SecretReference>,
     pub expand_secret: Option<SecretReference>,
@@ -50,7 +51,7 @@ pub enum VolumeModeError {
 }
 
 impl CsiVolume {
-    /// What a claim leads to, if that is a driver's.
+    /// Builds the volume from a PersistentVolume. Returns `None` if it is not a CSI volume.
     pub fn persistent(volume: &PersistentVolume, read_only: bool) -> Option<CsiVolume> {
         let spec = volume.spec.as_ref()?;
         let source = spec.csi.as_ref()?;
@@ -71,7 +72,7 @@ impl CsiVolume {
         })
     }
 
-    /// What the pod describes itself, if that is a driver's.
+    /// Builds the volume from a pod's inline volume. Returns `None` if it is not a CSI volume.
     pub fn inline(pod: &Pod, volume: &Volume) -> Option<CsiVolume> {
         let source = volume.csi.as_ref()?;
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
@@ -93,7 +94,8 @@ impl CsiVolume {
         })
     }
 
-    /// Refuses a way to use the driver that it does not declare; without a word of it, claims alone may.
+    /// Checks that the driver supports the volume's lifecycle mode. Without a CSIDriver object, only persistent volumes
+    /// are allowed.
     pub fn check(&self, driver: Option<&CSIDriverSpec>) -> Result<(), VolumeModeError> {
         let mode = if self.inline {
             "Ephemeral"
@@ -121,12 +123,13 @@ impl CsiVolume {
         }
     }
 
-    /// Whether an attacher has to bring it to the node first.
+    /// Returns true if the volume must be attached to the node before it is mounted.
     pub fn requires_attach(&self, driver: Option<&CSIDriverSpec>) -> bool {
         !self.inline && driver.is_none_or(|driver| driver.attach_required != Some(false))
     }
 
-    /// The interface's word for the first of the access modes. `precise` are drivers that tell one pod from one node.
+    /// Returns the CSI name of the volume's first access mode. `single_node_multi_writer` is true if the driver has
+    /// that capability.
     pub fn access_mode(&self, single_node_multi_writer: bool) -> &'static str {
         match (
             self.access_modes.first().map(String::as_str),
@@ -140,7 +143,7 @@ impl CsiVolume {
         }
     }
 
-    /// Whether the node gives all files to the pod's group, where the driver does not do that itself.
+    /// Returns true if the node applies `fsGroup` to the volume, provided that the driver does not do so itself.
     pub fn needs_fs_group(&self, driver: Option<&CSIDriverSpec>) -> bool {
         let policy = driver.and_then(|driver| driver.fs_group_policy.as_deref());
         let one_node = |mode: &String| mode == "ReadWriteOnce" || mode == "ReadWriteOncePod";
@@ -153,7 +156,7 @@ impl CsiVolume {
             }
     }
 
-    /// What is said of the volume to publish it, and of the pod where the driver wants to know.
+    /// Returns the volume context for `NodePublishVolume`, with pod information if the driver sets `podInfoOnMount`.
     pub fn volume_context(
         &self,
         pod: &Pod,
@@ -179,7 +182,7 @@ impl CsiVolume {
     }
 }
 
-/// Whether the node may mount what its status calls so: both sides must know that it does.
+/// Returns true if the node status lists the volume in both `volumesInUse` and `volumesAttached`.
 pub fn may_mount(node: &Node, name: &str) -> bool {
     let Some(status) = &node.status else {
         return false;
@@ -189,12 +192,12 @@ pub fn may_mount(node: &Node, name: &str) -> bool {
     used.any(|it| it == name) && attached.any(|it| it.name == name)
 }
 
-/// The states of a claim whose volume has grown, but not yet its file system.
+/// The resize states of a PVC whose volume was expanded but whose file system was not yet.
 const NODE_RESIZE_STATES: [&str; 2] = ["NodeResizePending", "NodeResizeInProgress"];
-/// The conditions that are over when it has.
+/// The PVC conditions that are removed once the file system is expanded.
 const RESIZE_CONDITIONS: [&str; 2] = ["FileSystemResizePending", "Resizing"];
 
-/// Whether the driver has enlarged the volume of a claim, and the file system is left for the node to enlarge.
+/// Returns true if the controller has expanded a PVC's volume and the node must expand the file system.
 pub fn needs_node_expansion(claim: &PersistentVolumeClaim) -> bool {
     let Some(status) = &claim.status else {
         return false;
@@ -206,7 +209,7 @@ pub fn needs_node_expansion(claim: &PersistentVolumeClaim) -> bool {
         || conditions.any(|it| it.type_ == "FileSystemResizePending" && it.status == "True")
 }
 
-/// The change to the status of a claim whose file system has the volume's capacity now.
+/// Returns the status patch for a PVC whose file system was expanded to `capacity`.
 pub fn expanded_status_patch(claim: &Value, capacity: &str) -> Value {
     let conditions = claim.pointer("/status/conditions");
     let conditions = conditions.and_then(Value::as_array).into_iter().flatten();

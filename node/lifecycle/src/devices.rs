@@ -1,7 +1,7 @@
-//! Devices that plugins have told the node of: which containers ask for some, who gets which, and how they are.
+//! Device plugin allocation: tracks the node's devices, their health and the containers that they are allocated to.
 //!
-//! Rules and words are those of the kubelet's device manager. A device is one container's at a time; what an init container
-//! had is left to those that start after its end.
+//! Rules and messages follow the kubelet's device manager. A device belongs to one container at a time. An init
+//! container's devices can be reused by containers that start after it exits.
 
 use crate::action::EventRecord;
 use crate::runtime::{Outcome, PodRuntime};
@@ -13,28 +13,28 @@ use std::collections::{BTreeMap, BTreeSet};
 use trireme_model::quantity::Quantity;
 use trireme_model::validate::name::qualified;
 
-/// How long a plugin may be away before the node has no such devices any more: the kubelet's number.
+/// How long a plugin may stay disconnected before its resource is removed from the node, as in the kubelet.
 const DISCONNECT_GRACE_PERIOD_S: i64 = 300;
 
-/// Devices of one resource, by the identifiers that their plugin gave them.
+/// A set of device IDs of one resource.
 pub type DeviceIds = BTreeSet<String>;
 
-/// How devices are, by container, resource and identifier.
+/// Device health by container name, resource name and device ID.
 pub type DeviceHealth = BTreeMap<String, BTreeMap<String, BTreeMap<String, Health>>>;
 
-/// How a device is.
+/// The health of a device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Health {
-    /// Its plugin says so.
+    /// The plugin reports the device as healthy.
     Healthy,
-    /// Its plugin says something else of it, or nothing any more.
+    /// The plugin reports another state or has stopped listing the device.
     Unhealthy,
-    /// Its plugin is away.
+    /// The plugin is disconnected.
     Unknown,
 }
 
 impl Health {
-    /// As a pod's status spells it.
+    /// Returns the name used in the pod status.
     fn name(self) -> &'static str {
         match self {
             Health::Healthy => "Healthy",
@@ -44,28 +44,29 @@ impl Health {
     }
 }
 
-/// Whether a pod has the devices that it asks for.
+/// The state of a pod's device allocation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DeviceState {
-    /// Not asked for.
+    /// Allocation has not started.
     #[default]
     Absent,
-    /// Being given.
+    /// Allocation is in progress.
     Asked,
-    /// It has them.
+    /// The devices are allocated.
     Given,
-    /// It may have had them before the machine or the agent was started anew.
+    /// The devices may have been allocated before a reboot or an agent restart.
     Doubtful,
 }
 
-/// Whether a resource is of somebody's own domain, such as `example.com/dongle`: the only ones that plugins may have.
+/// Returns true for an extended resource name such as `example.com/dongle`. Device plugins can provide only those.
 pub fn is_extended(resource: &str) -> bool {
     let is_native = !resource.contains('/') || resource.contains("kubernetes.io/");
     let in_quotas = format!("requests.{resource}");
     !is_native && !resource.starts_with("requests.") && qualified(&in_quotas).is_empty()
 }
 
-/// How much of which extended resources a container asks for. Nobody may ask for more than the limit, so that says it.
+/// Returns the extended resources that a container requests. They are read from its limits, which requests cannot
+/// exceed.
 pub fn requested(container: &Container) -> BTreeMap<String, usize> {
     let resources = container.resources.as_ref();
     let limits = resources.and_then(|resources| resources.limits.as_ref());
@@ -80,13 +81,13 @@ pub fn requested(container: &Container) -> BTreeMap<String, usize> {
         .collect()
 }
 
-/// Whether no container of the pod waits for devices.
+/// Returns true if no container of the pod is waiting for devices.
 pub(crate) fn ready(containers: &[SpecContainer], runtime: &PodRuntime) -> bool {
     let requests_devices = |found: &SpecContainer| !requested(&found.container).is_empty();
     runtime.devices == DeviceState::Given || !containers.iter().any(requests_devices)
 }
 
-/// What becomes of a pod that cannot have its devices, and what its user is told.
+/// Returns the outcome and the event for a pod whose device allocation failed.
 pub(crate) fn allocation_failure(cause: &str) -> (Outcome, EventRecord) {
     const REASON: &str = "UnexpectedAdmissionError";
     let message = format!("Allocate failed due to {cause}, which is unexpected");
@@ -98,7 +99,7 @@ pub(crate) fn allocation_failure(cause: &str) -> (Outcome, EventRecord) {
     (outcome, EventRecord::warning(REASON, message, None))
 }
 
-/// A container's `allocatedResourcesStatus`.
+/// Returns a container's `allocatedResourcesStatus`.
 pub(crate) fn status(container: &str, health: &DeviceHealth) -> Option<Vec<ResourceStatus>> {
     let of = |(resource, devices): (&String, &BTreeMap<String, Health>)| ResourceStatus {
         name: resource.clone(),
@@ -117,40 +118,40 @@ pub(crate) fn status(container: &str, health: &DeviceHealth) -> Option<Vec<Resou
     (!resources.is_empty()).then(|| resources.iter().map(of).collect())
 }
 
-/// What one container asks for of one resource.
+/// One container's request for devices of one resource.
 #[derive(Clone, Copy, Debug)]
 pub struct DeviceRequest<'a> {
-    /// The pod's.
+    /// The pod UID.
     pub uid: &'a str,
-    /// Its name.
+    /// The container name.
     pub container: &'a str,
-    /// The resource.
+    /// The resource name.
     pub resource: &'a str,
-    /// How many devices.
+    /// The number of devices.
     pub count: usize,
-    /// Those of the pod's containers that have ended by the time this one starts.
+    /// Devices of the pod's init containers that have exited by the time this container starts.
     pub reusable: &'a DeviceIds,
 }
 
-/// What a container can have.
+/// The devices available to a container.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Offer {
-    /// It has its devices already.
+    /// The container already has its devices.
     AlreadyAllocated(DeviceIds),
-    /// All that were left to it, and as many of those that are free as it still needs.
+    /// The container gets all reusable devices, plus as many free ones as it still needs.
     Choice {
-        /// Left to it.
+        /// Devices reused from init containers.
         reusable: DeviceIds,
-        /// Nobody's.
+        /// Unallocated healthy devices.
         free: DeviceIds,
     },
 }
 
 #[derive(Clone, Debug, Default)]
 struct Resource {
-    /// Whether each is healthy.
+    /// Health by device ID.
     devices: BTreeMap<String, bool>,
-    /// When its plugin went.
+    /// The time at which the plugin disconnected.
     disconnected_since: Option<Timestamp>,
 }
 
@@ -175,11 +176,11 @@ impl Resource {
     }
 }
 
-/// The node's devices, and who has them.
+/// The node's devices and their allocations.
 #[derive(Clone, Debug, Default)]
 pub struct Ledger {
     resources: BTreeMap<String, Resource>,
-    /// By pod, container and resource.
+    /// Allocated devices by pod UID, container name and resource name.
     allocated: BTreeMap<String, BTreeMap<String, BTreeMap<String, DeviceIds>>>,
 }
 
@@ -215,7 +216,7 @@ pub enum AllocationError {
 }
 
 impl Ledger {
-    /// A plugin's whole list: whether each device is healthy.
+    /// Replaces a resource's devices and their health with a plugin's full list.
     pub fn update_devices(&mut self, resource: &str, devices: BTreeMap<String, bool>) {
         let listed = Resource {
             devices,
@@ -224,13 +225,13 @@ impl Ledger {
         self.resources.insert(resource.to_owned(), listed);
     }
 
-    /// The resource's plugin went, or has not come yet.
+    /// Records that a resource's plugin disconnected or has not registered yet.
     pub fn disconnect(&mut self, resource: &str, now: Timestamp) {
         let entry = self.resources.entry(resource.to_owned()).or_default();
         entry.disconnected_since = Some(now);
     }
 
-    /// Resources whose plugin has been away for too long.
+    /// Returns the resources whose plugin has been disconnected for longer than the grace period.
     pub fn expired(&self, now: Timestamp) -> Vec<String> {
         let is_expired = |resource: &Resource| {
             let since = resource.disconnected_since;
@@ -242,28 +243,28 @@ impl Ledger {
         over.map(|(name, _)| name.clone()).collect()
     }
 
-    /// The node has no such devices any more.
+    /// Removes a resource from the node.
     pub fn remove(&mut self, resource: &str) {
         self.resources.remove(resource);
     }
 
-    /// Whether a plugin has, or had lately, devices of this resource.
+    /// Returns true if a plugin provides this resource or did so recently.
     pub fn has_resource(&self, resource: &str) -> bool {
         self.resources.contains_key(resource)
     }
 
-    /// Whether devices of this resource are a plugin's to give; others are only counted.
+    /// Returns true if this resource is allocated through a plugin. Other extended resources are only counted.
     pub fn manages(&self, resource: &str) -> bool {
         let mut allocated = self.allocated.values().flat_map(BTreeMap::values);
         self.has_resource(resource) || allocated.any(|resources| resources.contains_key(resource))
     }
 
-    /// Every resource that plugins have devices of.
+    /// Returns the names of all device plugin resources.
     pub fn resources(&self) -> impl Iterator<Item = &String> {
         self.resources.keys()
     }
 
-    /// Of each resource, how many devices there are, and how many pods may have.
+    /// Returns the capacity and allocatable count of each resource.
     pub fn counts(&self) -> BTreeMap<String, (usize, usize)> {
         let amount = |it: &Resource| (it.devices.len(), it.healthy().len());
         let all = self.resources.iter();
@@ -281,14 +282,14 @@ impl Ledger {
         containers.get(request.container)?.get(request.resource)
     }
 
-    /// Whether a container has devices whose plugin is away.
+    /// Returns true if the container has devices whose plugin is disconnected.
     pub fn awaits_plugin(&self, request: &DeviceRequest<'_>) -> bool {
         let entry = self.resources.get(request.resource);
         let is_away = entry.is_none_or(|entry| entry.disconnected_since.is_some());
         is_away && self.allocated_to(request).is_some()
     }
 
-    /// What a container can have; otherwise why it cannot have what it asks for.
+    /// Returns the devices available for a request, or the reason that it cannot be satisfied.
     pub fn offer(&self, request: &DeviceRequest<'_>) -> Result<Offer, AllocationError> {
         let (resource, wanted) = (request.resource, request.count);
         let allocated = self.allocated_to(request);
@@ -333,7 +334,7 @@ impl Ledger {
         Ok(Offer::Choice { reusable, free })
     }
 
-    /// Gives a container its devices, of those that are free the preferred ones first.
+    /// Allocates devices to a container, choosing the preferred free ones first.
     pub fn allocate(
         &mut self,
         request: &DeviceRequest<'_>,
@@ -359,7 +360,7 @@ impl Ledger {
         Ok(chosen)
     }
 
-    /// Takes note of what a container has.
+    /// Records a container's allocation.
     pub fn record_allocation(
         &mut self,
         uid: &str,
@@ -372,12 +373,12 @@ impl Ledger {
         resources.insert(resource.to_owned(), devices);
     }
 
-    /// The pod needs its devices no more.
+    /// Releases a pod's devices.
     pub fn release(&mut self, uid: &str) {
         self.allocated.remove(uid);
     }
 
-    /// Pods that have devices of this resource.
+    /// Returns the pods that have devices of this resource.
     pub fn holders(&self, resource: &str) -> Vec<String> {
         let has = |containers: &BTreeMap<String, BTreeMap<String, DeviceIds>>| {
             let mut containers = containers.values();
@@ -390,7 +391,7 @@ impl Ledger {
         pods.map(|(uid, _)| uid.clone()).collect()
     }
 
-    /// How a pod's devices are.
+    /// Returns the health of a pod's devices.
     pub fn health(&self, uid: &str) -> DeviceHealth {
         let of = |resource: &str, id: &String| {
             let entry = self.resources.get(resource);

@@ -1,4 +1,4 @@
-//! Files that `fileKeyRef` takes variables from: `NAME='value'` as a shell reads it, with comments and empty lines between.
+//! Parser for `fileKeyRef` environment files: shell-style `NAME='value'` entries, with comments and empty lines.
 
 const BLANKS: [char; 3] = [' ', '\t', '\r'];
 
@@ -9,7 +9,7 @@ pub struct InvalidEntry {
     line: usize,
 }
 
-/// The first value of `key`. An error names the line, never what it holds: that may be secret.
+/// Returns the first value of `key`. An error includes the line number but not the content, which may be secret.
 pub fn value<'a>(file: &'a str, key: &str) -> Result<Option<&'a str>, InvalidEntry> {
     let first_line = |text: &'a str| text.split_once('\n').unwrap_or((text, ""));
     let mut rest = file;

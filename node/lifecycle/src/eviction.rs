@@ -1,5 +1,5 @@
-//! Whom a node ends when it runs short of something, and who used more of its disk than it may: the kubelet's hard
-//! evictions.
+//! Eviction policy, as in the kubelet's hard evictions: selects the pod to evict under node pressure, and enforces
+//! ephemeral storage limits.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -10,12 +10,12 @@ use trireme_model::quantity::{Format, Quantity};
 use crate::admit;
 use crate::runtime::Outcome;
 
-/// Pods of this priority and above belong to the system, and stay.
+/// Pods with at least this priority are system-critical and exempt from node-pressure eviction.
 const CRITICAL_PRIORITY: i32 = 2_000_000_000;
 const REASON: &str = "Evicted";
 const STORAGE: &str = "ephemeral-storage";
 
-/// What a node can run short of.
+/// An eviction signal: a resource that the node can run low on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Signal {
     Memory,
@@ -25,7 +25,7 @@ pub enum Signal {
 }
 
 impl Signal {
-    /// As the kubelet's option names it. Images lie on the disk that pods write to.
+    /// Signal names as in the kubelet's `--eviction-hard`. `imagefs` is the same disk as `nodefs`.
     const NAMES: [(&str, Signal); 5] = [
         ("memory.available", Signal::Memory),
         ("nodefs.available", Signal::Disk),
@@ -34,7 +34,7 @@ impl Signal {
         ("pid.available", Signal::Processes),
     ];
 
-    /// As messages name the resource.
+    /// Returns the resource name used in messages.
     fn resource(self) -> &'static str {
         match self {
             Signal::Memory => "memory",
@@ -45,7 +45,7 @@ impl Signal {
     }
 }
 
-/// When less than this is available, pods have to go.
+/// An eviction threshold. Pods are evicted when less than this is available.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Threshold {
     Amount(u64),
@@ -56,7 +56,7 @@ enum Threshold {
 pub struct Thresholds(Vec<(Signal, Threshold)>);
 
 impl Default for Thresholds {
-    /// The kubelet's own.
+    /// Returns the kubelet's default thresholds.
     fn default() -> Self {
         Thresholds(vec![
             (Signal::Memory, Threshold::Amount(100 << 20)),
@@ -83,7 +83,8 @@ pub enum ThresholdError {
 }
 
 impl Thresholds {
-    /// Reads one of the kubelet's option, such as `memory.available<100Mi`, in the place of what was there for its signal.
+    /// Parses a threshold in the kubelet's syntax, such as `memory.available<100Mi`, and replaces the one for its
+    /// signal.
     pub fn set(&mut self, text: &str) -> Result<(), ThresholdError> {
         let (name, amount) = text
             .split_once('<')
@@ -113,7 +114,7 @@ impl Thresholds {
         Ok(())
     }
 
-    /// What is short of all that was measured.
+    /// Returns the observed signals that are below their thresholds.
     pub fn shortages(&self, observations: &[Observation]) -> Vec<Shortage> {
         let short = observations.iter().filter_map(|observation| {
             let (_, threshold) = self
@@ -137,7 +138,7 @@ impl Thresholds {
     }
 }
 
-/// How much there is of something: bytes, inodes or processes.
+/// The observed available and total amounts of a signal, in bytes, inodes or processes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Observation {
     pub signal: Signal,
@@ -164,14 +165,14 @@ impl std::fmt::Display for Shortage {
     }
 }
 
-/// What a pod's containers and volumes take now.
+/// The current resource usage of a pod's containers and volumes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// By container: its working set.
+    /// Working set by container name.
     pub memory_bytes: BTreeMap<String, u64>,
-    /// By container: its writable layer and its logs.
+    /// Size of the writable layer and logs, by container name.
     pub disk_bytes: BTreeMap<String, u64>,
-    /// By name: volumes of the pod's own that lie on the disk.
+    /// Size of each disk-backed emptyDir, by volume name.
     pub volume_bytes: BTreeMap<String, u64>,
     pub files: u64,
     pub processes: u64,
@@ -225,13 +226,13 @@ fn requested(pod: &Pod, signal: Signal) -> u64 {
 
 const LOW_RESOURCE_MESSAGE: &str = "The node was low on resource";
 
-/// Whether a pod had to go for the node's sake, not for being over a limit of its own.
+/// Returns true if the pod was evicted for node pressure, not for exceeding its own limit.
 pub(crate) fn is_node_pressure_eviction(outcome: &Outcome) -> bool {
     is_eviction(outcome) && outcome.message.starts_with(LOW_RESOURCE_MESSAGE)
 }
 
-/// Which of the pods has to go, and what it is told: who takes more than it asked for, before those who do not; of these
-/// the least important; of equally important ones who takes most beyond its request.
+/// Selects the pod to evict and returns its index and outcome. Pods are ranked by whether their usage exceeds their
+/// request, then by lowest priority, then by largest usage above the request.
 pub fn select_victim(shortage: &Shortage, pods: &[(&Pod, &Usage)]) -> Option<(usize, Outcome)> {
     let signal = shortage.signal;
     let priority = |pod: &Pod| pod.spec.as_ref().and_then(|it| it.priority).unwrap_or(0);
@@ -275,7 +276,7 @@ pub fn select_victim(shortage: &Shortage, pods: &[(&Pod, &Usage)]) -> Option<(us
     Some((index, evicted(message)))
 }
 
-/// What a pod is told that took more of the disk than it may.
+/// Returns the eviction outcome if the pod exceeds an ephemeral storage limit.
 pub fn check_storage_limits(pod: &Pod, usage: &Usage) -> Option<Outcome> {
     let spec = pod.spec.as_ref()?;
     for volume in spec.volumes.iter().flatten() {
@@ -315,7 +316,7 @@ pub fn check_storage_limits(pod: &Pod, usage: &Usage) -> Option<Outcome> {
     )))
 }
 
-/// Whether anything bounds what the pod takes of the disk.
+/// Returns true if the pod has an ephemeral storage limit or an emptyDir size limit.
 pub fn has_storage_limit(pod: &Pod) -> bool {
     pod.spec.as_ref().is_some_and(|spec| {
         let limited = |it: &Container| amount(it, true, STORAGE).is_some();
@@ -327,7 +328,7 @@ pub fn has_storage_limit(pod: &Pod) -> bool {
     })
 }
 
-/// Whether a pod was evicted, so that it gets no time to end.
+/// Returns true if the outcome is an eviction, which allows no grace period.
 pub(crate) fn is_eviction(outcome: &Outcome) -> bool {
     outcome.reason == REASON
 }

@@ -1,60 +1,61 @@
-//! Which of the load balancers' addresses this node answers for.
+//! L2 announcer election: decides which load balancer IPs this node announces.
 //!
-//! Each address has an order of nodes, in which all of them agree as soon as they have heard the same. The first one
-//! answers. The next few stand by: they ask those before them again and again what they answer for, and take over what has
-//! gone silent. So a node that is lost is replaced long before the cluster gives it up. Where two answer, after a healed
-//! partition or from views of different age, the later one in the order lets go, and the earlier one announces the
-//! address again, so that the last word on the network is its.
+//! Each address has a ranking of nodes, on which all nodes agree once they have the same API state. The first node
+//! announces the address. The next ones are standbys: they poll the nodes ranked before them and take over an address
+//! that those stop confirming. A lost node is thus replaced long before the cluster marks it as not ready. If two nodes
+//! announce an address, after a partition heals or because of stale views, the lower-ranked one stops and the
+//! higher-ranked one announces again, so that its announcement is the last on the network.
 //!
-//! **In:** the addresses with this node's rank for each, what was heard, and the time in milliseconds of any clock that
-//! only goes forward. **Out:** [`Effect`]s. Whether a node can announce at all, and how, is not known here.
+//! **Inputs:** the addresses with this node's rank for each, received messages, and a monotonic time in milliseconds.
+//! **Output:** [`Effect`]s. This module does not know whether or how a node can announce.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-/// How many nodes have to do with an address: two may be lost at once, and few enough ask each other that it costs nothing.
+/// Number of nodes ranked for each address. Three tolerates two simultaneous failures and keeps the polling cheap.
 pub const RANKS: u8 = 3;
-/// How often the nodes before are asked, and [`Election::tick`] is to be called.
+/// Interval for polling the higher-ranked nodes and for calling [`Election::tick`].
 pub const POLL_INTERVAL_MS: u64 = 150;
-/// An address that the nodes before have not answered for in so long is taken over: three lost answers are forgiven, and
-/// with one round more it is well within a second.
+/// A standby takes over an address that no higher-ranked node has confirmed for this long. This tolerates three lost
+/// replies and, with one more round, stays well under a second.
 const FAILOVER_TIMEOUT_MS: u64 = 600;
-/// What each further rank waits longer, so that one steps in and not all: two rounds, which is what their moments differ by.
+/// Additional delay per rank, so that only one standby takes over. It is two poll intervals, the most by which the
+/// standbys' timers differ.
 const RANK_DELAY_MS: u64 = 300;
-/// As long as nobody before was ever heard, because a firewall keeps questions away or somebody has not started yet, the
-/// cluster's own word counts: it notices within ten seconds that a node is lost.
+/// Takeover delay if no higher-ranked node has ever replied, for example because a firewall drops the queries or the
+/// node has not started. It defers to the cluster, which detects a lost node within ten seconds.
 const NO_REPLY_TIMEOUT_MS: u64 = 12_000;
-/// Who is there and does not answer for the address gets this long to begin with it.
+/// Time given to a higher-ranked node that replies but does not announce the address yet.
 const DECLINED_TIMEOUT_MS: u64 = 3_000;
-/// How long is looked whether an address is free. Whoever has it answers within a millisecond; this is for three
-/// questions, should one be lost.
+/// Duration of probing whether an address is free. An owner replies within a millisecond, and this allows three probes
+/// in case one is lost.
 const PROBE_DURATION_MS: u64 = 400;
-/// When an address that another machine had is looked at again.
+/// Delay before probing an address again after a conflict with another host.
 const CONFLICT_RETRY_MS: u64 = 10_000;
-/// Announcements come quickly at first, should one be lost, then seldom: switches forget after five minutes where an
-/// address was.
+/// Intervals between announcements. They are short at first in case one is lost, then long enough to be cheap but
+/// shorter than the five minutes after which switches expire an address.
 const ANNOUNCE_INTERVALS_MS: [u64; 5] = [POLL_INTERVAL_MS, 1_000, 2_000, 4_000, 60_000];
-/// How often another machine's claim is answered, and told: RFC 5227's number.
+/// Minimum interval for defending an address against another host and reporting it: `DEFEND_INTERVAL` of RFC 5227.
 const DEFEND_INTERVAL_MS: u64 = 10_000;
 
-/// What is to be done.
+/// An action for the announcer to perform.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// Ask the network who has the address; other nodes' announcers keep silent where `strangers` is set.
+    /// Send an ARP probe for the address. If `foreign_only` is set, the announcers of other cluster nodes do not reply.
     Probe { address: IpAddr, foreign_only: bool },
-    /// Tell the network that the address is here.
+    /// Send a gratuitous announcement for the address.
     Announce(IpAddr),
-    /// The node answers for the address from now on.
+    /// This node started announcing the address.
     Started(IpAddr),
-    /// It does so no more.
+    /// This node stopped announcing the address.
     Stopped(IpAddr),
-    /// A machine that is none of the cluster has the address.
+    /// A host outside the cluster uses the address.
     Conflict(IpAddr),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
-    /// A node before this one answers, or is given time to.
+    /// A higher-ranked node announces the address, or is being given time to start.
     Waiting {
         confirmed_ms: Option<u64>,
         since_ms: u64,
@@ -79,7 +80,7 @@ struct AddressState {
     state: State,
 }
 
-/// See the module's page.
+/// This node's election state for all of its addresses.
 #[derive(Debug, Default)]
 pub struct Election {
     addresses: BTreeMap<IpAddr, AddressState>,
@@ -94,8 +95,8 @@ const fn wait(now_ms: u64, confirmed: bool) -> State {
 }
 
 impl Election {
-    /// Takes over this node's ranks, from 0 to [`RANKS`]. What it answers for already it keeps until a node before it
-    /// is heard to do so.
+    /// Sets this node's rank for each address, from 0 up to [`RANKS`]. The node keeps announcing an address until a
+    /// higher-ranked node confirms that it does.
     pub fn assign(&mut self, ranks: &BTreeMap<IpAddr, u8>, now_ms: u64) -> Vec<Effect> {
         let mut effects = Vec::new();
         self.addresses.retain(|address, entry| {
@@ -115,23 +116,23 @@ impl Election {
         effects
     }
 
-    /// Whether the node answers for the address.
+    /// Returns true if this node announces the address.
     pub fn holds(&self, address: IpAddr) -> bool {
         let entry = self.addresses.get(&address);
         entry.is_some_and(|entry| matches!(entry.state, State::Holding { .. }))
     }
 
-    /// This node's place in the address' order.
+    /// Returns this node's rank for the address.
     pub fn rank(&self, address: IpAddr) -> Option<u8> {
         self.addresses.get(&address).map(|entry| entry.rank)
     }
 
-    /// A node before this one says that it answers for the address.
+    /// Handles a reply in which a higher-ranked node confirms that it announces the address.
     pub fn on_confirmed(&mut self, address: IpAddr, now_ms: u64) -> Option<Effect> {
         self.step_down(address, wait(now_ms, true))
     }
 
-    /// A node before this one is there, and does not answer for the address.
+    /// Handles a reply from a higher-ranked node that does not announce the address.
     pub fn on_declined(&mut self, address: IpAddr) {
         if let Some(entry) = self.addresses.get_mut(&address)
             && let State::Waiting { declined, .. } = &mut entry.state
@@ -140,7 +141,7 @@ impl Election {
         }
     }
 
-    /// A node behind this one says that it answers for the address, too.
+    /// Handles a lower-ranked node that also announces the address, by announcing it again.
     pub fn on_duplicate(&mut self, address: IpAddr, now_ms: u64) {
         if let Some(entry) = self.addresses.get_mut(&address)
             && let State::Holding {
@@ -151,7 +152,8 @@ impl Election {
         }
     }
 
-    /// Another node of the cluster has announced the address on the network. It `comes_first` if it is before this one.
+    /// Handles another cluster node's announcement of the address. `comes_first` is true if that node outranks this
+    /// one.
     pub fn on_announcement(
         &mut self,
         address: IpAddr,
@@ -163,7 +165,8 @@ impl Election {
             return None;
         }
         let confirmed = self.addresses.get(&address).is_some_and(|entry| {
-            // Announcements are too far between to wait for the next one: who has heard answers goes by those.
+            // Announcements are too infrequent to serve as heartbeats, so a node that receives replies relies on those
+            // instead.
             matches!(
                 entry.state,
                 State::Waiting {
@@ -185,8 +188,8 @@ impl Election {
         held.then_some(Effect::Stopped(address))
     }
 
-    /// Somebody has answered a probe, or speaks in the name of the address, and does not say that he is one of the
-    /// cluster's nodes.
+    /// Handles a probe reply or other packet for the address from a host that does not identify itself as a cluster
+    /// node.
     pub fn on_foreign_claim(&mut self, address: IpAddr, now_ms: u64) -> Vec<Effect> {
         let Some(entry) = self.addresses.get_mut(&address) else {
             return Vec::new();
@@ -197,7 +200,7 @@ impl Election {
                 entry.state = State::Conflict { until_ms };
                 vec![Effect::Conflict(address)]
             }
-            // Its question was to all: a node before it may have answered.
+            // A standby's probe goes to all hosts, so the reply may come from a higher-ranked node.
             State::Probing { .. } => {
                 entry.state = wait(now_ms, false);
                 Vec::new()
@@ -221,7 +224,7 @@ impl Election {
         }
     }
 
-    /// What is due.
+    /// Advances the timers and returns the effects that are due.
     pub fn tick(&mut self, now_ms: u64) -> Vec<Effect> {
         let mut effects = Vec::new();
         for (address, entry) in &mut self.addresses {
@@ -260,7 +263,7 @@ impl AddressState {
                 if self.rank > 0 && now_ms < since + timeout + rank_delay {
                     return;
                 }
-                // One of ours has had it: it is nobody else's, and there is no time to lose.
+                // A cluster node held the address, so no foreign host has it. Skip probing to fail over quickly.
                 match confirmed_ms {
                     Some(_) => self.begin(address, now_ms, effects),
                     None => self.state = probe,

@@ -1,27 +1,23 @@
-//! What a node does with one pod: a pure state machine, as the kubelet behaves.
+//! Pod lifecycle logic: a pure state machine that reproduces the kubelet's behaviour for one pod.
 //!
-//! **In:** the pod as the API has it, [`PodRuntime`] (what is known of its volumes, network,
-//! images, containers and probes) and the time. **Out:** a [`PodPlan`]: the actions to begin
-//! now, the status to report, and when to ask again. What happened comes back as a [`Report`]
-//! through [`PodRuntime::observe`]; what was begun is recorded by [`PodRuntime::begin`]. The
-//! agent (`trireme-node`) is the only driver, and one task drives one pod.
+//! **Inputs:** the Pod object, a [`PodRuntime`] (the state of its volumes, sandbox, images, containers and probes) and
+//! the current time. **Output:** a [`PodPlan`] with the actions to start, the status to report and the next wake-up
+//! time. [`PodRuntime::begin`] records a started action, and [`PodRuntime::observe`] applies a [`Report`] of what
+//! happened. The agent (`trireme-node`) is the only caller, with one task per pod.
 //!
 //! **Invariants**
-//! - A container never has two live instances: a new one is begun only when none is starting,
-//!   running or stopping.
-//! - Restarts wait as the kubelet's do: at once, then 10 s doubling to 5 min, forgotten after
-//!   10 min without a crash ([`backoff`]).
-//! - A pod that is being deleted, has reached a terminal phase or lost its object starts nothing.
-//! - The API object is deleted only when every container is gone.
-//! - What the node has granted to a pod stays so, whatever the pod asks for, until the node grants something else.
-//! - Asked twice about the same state at the same time, the answer is the same; a plan whose
-//!   actions were begun does not repeat them.
+//! - A container never has two live instances. A new one starts only when none is starting, running or stopping.
+//! - Restarts use the kubelet's backoff: immediately, then 10 s doubling to 5 min, reset after 10 min without a crash
+//!   ([`backoff`]).
+//! - Nothing starts for a pod that is being deleted, is in a terminal phase or has lost its API object.
+//! - The API object is deleted only after all containers are gone.
+//! - A pod's allocated resources change only when the node admits a resize, regardless of its spec.
+//! - The same state and time always give the same plan, and actions that were started are not planned again.
 //!
-//! Beside it, what concerns the node as a whole: [`admit`], [`eviction`], and whose turn it is to answer for a load
-//! balancer's address ([`l2_election`]).
+//! The crate also contains node-level policy: [`admit`], [`eviction`], and the election of the node that announces a
+//! load balancer IP ([`l2_election`]).
 //!
-//! Deliberately not here: how anything is done (mounts, namespaces, HTTP), who else runs on the
-//! node (but for [`admit`]), and any clock.
+//! Out of scope: I/O (mounts, namespaces, HTTP), other pods on the node (except in [`admit`]), and reading the clock.
 
 #![forbid(unsafe_code)]
 

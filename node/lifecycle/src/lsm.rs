@@ -1,4 +1,5 @@
-//! What a pod asks of the host's security modules: done, or the pod is refused, never left unconfined in silence.
+//! Linux security modules (AppArmor and SELinux). A pod whose AppArmor profile cannot be enforced is rejected, not
+//! silently run unconfined.
 
 pub mod labels;
 
@@ -6,10 +7,10 @@ use k8s_openapi::api::core::v1::{AppArmorProfile, Container, Pod};
 
 use crate::runtime::Outcome;
 
-/// The older way to name a container's profile.
+/// Prefix of the deprecated annotation that sets a container's AppArmor profile.
 const ANNOTATION: &str = "container.apparmor.security.beta.kubernetes.io/";
 
-/// Which of them the host's kernel has switched on.
+/// The security modules that are enabled in the host's kernel.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Modules {
     pub app_armor: bool,
@@ -19,16 +20,16 @@ pub struct Modules {
 /// The AppArmor profile of a container.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Profile {
-    /// Nobody has said: the runtime's own where the node has it.
+    /// No profile is specified. The runtime default applies if the node has AppArmor.
     Unspecified,
     Unconfined,
-    /// The runtime's own.
+    /// The runtime default profile.
     Default,
-    /// One that is loaded on the node.
+    /// A `Localhost` profile that is loaded on the node.
     Named(String),
 }
 
-/// What a container, its pod or an annotation says.
+/// Returns the container's AppArmor profile, from its own security context, the pod's, or the annotation.
 pub fn app_armor(pod: &Pod, container: &Container) -> Profile {
     let read = |profile: &AppArmorProfile| match profile.type_.as_str() {
         "RuntimeDefault" => Profile::Default,
@@ -59,10 +60,10 @@ pub fn app_armor(pod: &Pod, container: &Container) -> Profile {
     }
 }
 
-/// Whether the node can confine the pod as it asks.
+/// Checks that the node can enforce the pod's AppArmor profiles.
 ///
 /// # Errors
-/// How the pod ends instead.
+/// Returns the outcome of the rejected pod.
 pub fn admit(pod: &Pod, host: Modules) -> Result<(), Outcome> {
     let reject = |reason: &str, message: &str| {
         Err(Outcome {
@@ -122,7 +123,7 @@ mod tests {
             admission(profile("Localhost"), none).unwrap_err(),
             "AppArmor"
         );
-        // Without SELinux there is nothing to label, as in Kubernetes.
+        // As in Kubernetes, `seLinuxOptions` is ignored on a host without SELinux.
         let label = json!({"seLinuxOptions": {"level": "s0:c1"}});
         assert_eq!(admission(label.clone(), none), Ok(()));
         assert_eq!(admission(label, both), Ok(()));

@@ -1,4 +1,4 @@
-//! Static pods: those that a node runs from files of its own, whether there is an API or not.
+//! Static pods: parses the manifests that a node runs from local files, with or without an API server.
 
 use std::fmt::Write;
 
@@ -11,17 +11,17 @@ use trireme_model::schema::{self, FieldValidation};
 use trireme_model::typed::Typed;
 use trireme_model::{defaults, meta, mirror_pod, strategy, validate};
 
-/// As [`mirror_pod::SOURCE`] says of them.
+/// The value of the [`mirror_pod::SOURCE`] annotation for static pods.
 const FILE_SOURCE: &str = "file";
-/// Bytes of the hash that tells one content from another.
+/// Number of bytes of the content hash that form the pod UID.
 const HASH_BYTES: usize = 16;
 
-/// A pod as a file has it.
+/// A parsed static pod manifest.
 #[derive(Debug)]
 pub struct Manifest {
-    /// With its uid, which changes with the content.
+    /// The pod. Its UID changes with the file's content.
     pub pod: Pod,
-    /// What of the file counts for nothing.
+    /// Warnings about unknown or duplicate fields, which are ignored.
     pub warnings: Vec<String>,
 }
 
@@ -42,7 +42,7 @@ pub enum ManifestError {
     Invalid(String),
 }
 
-/// Reads the file at `path`: one Pod, in YAML or JSON.
+/// Parses the content of the file at `path`: one Pod in YAML or JSON.
 pub fn read(
     bytes: &[u8],
     path: &str,
@@ -80,7 +80,7 @@ pub fn read(
     meta::set_annotation(&mut object, mirror_pod::HASH, &uid);
     meta::set_annotation(&mut object, mirror_pod::SEEN, &meta::timestamp(now));
     object["spec"]["nodeName"] = node.into();
-    // What is wrong with the node is no reason to end what makes it work.
+    // Tolerate all `NoExecute` taints, because the node may depend on its static pods to recover.
     let toleration = json!({"operator": "Exists", "effect": "NoExecute"});
     match object["spec"]["tolerations"].as_array_mut() {
         Some(list) if !list.contains(&toleration) => list.push(toleration),
@@ -100,7 +100,7 @@ pub fn read(
     Ok(Manifest { pod, warnings })
 }
 
-/// Other nodes, files and contents have others.
+/// Returns the pod UID, a hash of the node name, the file path and the content.
 fn uid_of(object: &Value, path: &str, node: &str) -> String {
     let hash = Sha256::digest(format!("{node}\0{path}\0{object}"));
     let bytes = hash.iter().take(HASH_BYTES);
@@ -116,18 +116,18 @@ fn annotation<'a>(pod: &'a Pod, name: &str) -> Option<&'a str> {
     annotations.get(name).map(String::as_str)
 }
 
-/// Whether the node has the pod from a file.
+/// Returns true if the pod comes from a manifest file.
 pub fn is_static(pod: &Pod) -> bool {
     annotation(pod, mirror_pod::SOURCE) == Some(FILE_SOURCE) && !is_mirror(pod)
 }
 
-/// Whether the API has the pod only to show a static one.
+/// Returns true if the pod is a mirror pod, which represents a static pod in the API server.
 pub fn is_mirror(pod: &Pod) -> bool {
     annotation(pod, mirror_pod::MIRROR).is_some()
 }
 
-/// What comes from the API comes from no file, whatever is written on it. Who wrote which of its fields is half of a pod, and
-/// matters to no node.
+/// Sanitizes a pod from the API server. Removes an annotation that would mark it as static, and `managedFields`, which
+/// is half of its size and unused on nodes.
 pub fn sanitize_api_pod(pod: &mut Pod) {
     pod.metadata.managed_fields = None;
     if is_static(pod)

@@ -1,4 +1,4 @@
-//! Taking in what was begun and what happened.
+//! State transitions of `PodRuntime`: records started actions and applies reports.
 
 use crate::action::{Action, EventRecord, HookKind, StopReason};
 use crate::backoff::{self, BackOff};
@@ -22,7 +22,7 @@ fn failure(before: u32, reason: &str, message: String, at: Timestamp) -> Failure
 }
 
 impl PodRuntime {
-    /// Records that an action of a plan is being carried out.
+    /// Records that an action of a plan has started.
     pub fn begin(&mut self, action: &Action, now: Timestamp) {
         match action {
             Action::AllocateDevices => self.devices = DeviceState::Asked,
@@ -93,8 +93,8 @@ impl PodRuntime {
                 if let Instance::Running { probes, .. } = &mut self.record(container).instance {
                     let track = probes::track_mut(probes, *kind);
                     track.in_flight = true;
-                    // The next one is due a period after this one began; the period is added
-                    // when this one has ended, so remember the beginning.
+                    // Store the start time. The period is added when the probe finishes, so the next one is due one
+                    // period after this start.
                     track.next_at = Some(now);
                 }
             }
@@ -171,7 +171,7 @@ impl PodRuntime {
         }
     }
 
-    /// Takes in what happened; returns what the user is told of it.
+    /// Applies a report and returns the events to record.
     pub fn observe(&mut self, pod: &Pod, report: Report, now: Timestamp) -> Vec<EventRecord> {
         let mut events = Vec::new();
         match report {
@@ -231,7 +231,7 @@ impl PodRuntime {
             Report::SandboxLost => {
                 if matches!(self.sandbox, SandboxState::Ready { .. }) {
                     self.sandbox = SandboxState::Absent;
-                    // After a restart of the machine some may be missing.
+                    // Some devices may be missing after a reboot.
                     if self.devices == DeviceState::Given {
                         self.devices = DeviceState::Doubtful;
                     }
@@ -279,7 +279,7 @@ impl PodRuntime {
                         sandbox,
                         ..
                     } if *running == attempt => (id.clone(), Some(*started_at), *sandbox),
-                    // It ended before its start was reported.
+                    // The container exited before its start was reported.
                     Instance::Starting { attempt: starting } if *starting == attempt => {
                         (String::new(), None, sandbox_now)
                     }
@@ -336,7 +336,7 @@ impl PodRuntime {
                 let track = probes::track_mut(probes, kind);
                 probes::observe(track, &probe, &outcome, now);
                 if kind == crate::ProbeKind::Startup && track.passing && !passed_before {
-                    // Readiness need not wait for a period once the container has started.
+                    // Run the readiness probe as soon as the startup probe passes.
                     probes.readiness.next_at = None;
                 }
                 if stopping.is_none() || kind == crate::ProbeKind::Readiness {
@@ -400,7 +400,7 @@ impl PodRuntime {
         self.containers.entry(container.to_owned()).or_default()
     }
 
-    /// Init containers and sidecars have their turns again.
+    /// Starts a new sandbox attempt, in which init containers and sidecars run again.
     fn next_sandbox_attempt(&mut self) {
         self.sandbox_attempt = self.sandbox_attempt.saturating_add(1);
         for record in self.containers.values_mut() {
@@ -599,7 +599,7 @@ impl PodRuntime {
                             reason: StopReason::PostStart,
                             since: now,
                             grace_s: spec::grace_s(pod),
-                            // What did not come up properly gets no farewell hook.
+                            // Skip the preStop hook for a container that failed to start properly.
                             stage: StopStage::HookDone,
                         });
                     }
@@ -634,7 +634,7 @@ impl ContainerRuntime {
     }
 }
 
-/// A shorter grace period than the one under way, counted from now.
+/// Shortens a grace period in progress to at most `grace_s` from now.
 fn shorten_grace_period(stopping: &mut Stopping, grace_s: u64, now: Timestamp) {
     let elapsed = seconds_between(stopping.since, now);
     stopping.grace_s = stopping.grace_s.min(elapsed.saturating_add(grace_s));
@@ -644,7 +644,7 @@ fn shorten_grace_period(stopping: &mut Stopping, grace_s: u64, now: Timestamp) {
     }
 }
 
-/// Whole seconds from one time to a later one.
+/// Returns the whole seconds from one time to a later one.
 pub(crate) fn seconds_between(from: Timestamp, to: Timestamp) -> u64 {
     u64::try_from(to.duration_since(from).as_secs()).unwrap_or(0)
 }

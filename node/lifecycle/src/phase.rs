@@ -1,11 +1,11 @@
-//! Where a pod is in its life: the kubelet's rules for the phase.
+//! Computes the pod phase by the kubelet's rules.
 
 use crate::runtime::{ContainerRuntime, Instance, PodRuntime};
 use crate::spec::{self, ContainerClass, SpecContainer};
 use crate::status;
 use k8s_openapi::api::core::v1::Pod;
 
-/// Whether an init container has done its work in the present sandbox.
+/// Returns true if an init container has completed in the current sandbox.
 pub(crate) fn init_done(record: &ContainerRuntime, runtime: &PodRuntime) -> bool {
     !record.alive()
         && record
@@ -14,7 +14,7 @@ pub(crate) fn init_done(record: &ContainerRuntime, runtime: &PodRuntime) -> bool
             .is_some_and(|exit| exit.exit_code == 0 && exit.sandbox == runtime.sandbox_attempt)
 }
 
-/// Whether the container has ended and will not be started again.
+/// Returns true if the container has exited and will not be restarted.
 fn is_done(pod: &Pod, found: &SpecContainer, record: &ContainerRuntime) -> bool {
     !record.alive()
         && !record.replace
@@ -24,7 +24,7 @@ fn is_done(pod: &Pod, found: &SpecContainer, record: &ContainerRuntime) -> bool 
             .is_some_and(|exit| !spec::should_restart(pod, found, exit.exit_code))
 }
 
-/// Whether an init container failed for good.
+/// Returns true if an init container failed and will not be restarted.
 fn init_failed(pod: &Pod, containers: &[SpecContainer], runtime: &PodRuntime) -> bool {
     containers
         .iter()
@@ -36,8 +36,8 @@ fn init_failed(pod: &Pod, containers: &[SpecContainer], runtime: &PodRuntime) ->
         })
 }
 
-/// Whether the pod has nothing more to do: an init container failed for good, or every
-/// application container ended for good.
+/// Returns true if the pod has finished: an init container failed permanently, or all app containers exited and will
+/// not be restarted.
 pub(crate) fn finished(pod: &Pod, containers: &[SpecContainer], runtime: &PodRuntime) -> bool {
     if init_failed(pod, containers, runtime) {
         return true;
@@ -52,7 +52,7 @@ pub(crate) fn finished(pod: &Pod, containers: &[SpecContainer], runtime: &PodRun
     any
 }
 
-/// The pod's phase.
+/// Returns the pod's phase.
 pub(crate) fn phase(pod: &Pod, containers: &[SpecContainer], runtime: &PodRuntime) -> &'static str {
     let ended = runtime.termination.is_some() && !runtime.any_alive();
     if let Some(outcome) = &runtime.outcome
@@ -73,7 +73,7 @@ pub(crate) fn phase(pod: &Pod, containers: &[SpecContainer], runtime: &PodRuntim
         let record = runtime.container(&found.container.name);
         match found.class {
             ContainerClass::Init => {
-                // What ran in an earlier sandbox counts until the application runs again.
+                // A completion in an earlier sandbox still counts until the application runs again.
                 let done = record.last_exit.as_ref().is_some_and(|e| e.exit_code == 0);
                 initializing |= record.alive() || !done;
             }
@@ -97,7 +97,7 @@ pub(crate) fn phase(pod: &Pod, containers: &[SpecContainer], runtime: &PodRuntim
     if ended {
         return if all_succeeded { "Succeeded" } else { "Failed" };
     }
-    // Once the application has run, a restarted sidecar does not set the phase back.
+    // Once an app container has run, a sidecar restart does not return the pod to `Pending`.
     let has_run = running + stopped > 0;
     if initializing && !has_run || waiting > 0 {
         return "Pending";

@@ -1,4 +1,4 @@
-//! The decision: what to begin for a pod now.
+//! Computes a pod's next actions, like the kubelet's `computePodActions`.
 
 use crate::action::{Action, EventRecord, HookKind, ProbeKind, StopReason};
 use crate::backoff::{self, BackOff};
@@ -13,30 +13,30 @@ use crate::{phase, resize, restart, status, termination};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Pod, PodStatus};
 
-/// Reason of a container whose configuration cannot be resolved.
+/// The waiting reason for a container whose configuration cannot be resolved.
 pub(crate) const CONFIG_ERROR: &str = "CreateContainerConfigError";
-/// Reason of a container whose process could not be started.
+/// The waiting reason for a container whose process could not be started.
 pub(crate) const RUN_ERROR: &str = "RunContainerError";
-/// The signal that nothing survives.
+/// The signal that ends a grace period.
 pub(crate) const KILL: &str = "SIGKILL";
-/// A container gets at least this long after a hook that used its grace up: the kubelet's number.
+/// Minimum grace period after a preStop hook, even if the hook used it up, as in the kubelet.
 const MIN_GRACE_AFTER_HOOK_S: u64 = 2;
-/// A killed container that is still there is killed again after this long: only processes that
-/// the kernel holds take longer.
+/// Interval for resending `SIGKILL` to a container that still exists. Only processes blocked in the kernel take this
+/// long.
 const KILL_RETRY_INTERVAL_S: i64 = 10;
 
-/// What to do for a pod, and what to say of it.
+/// The actions and the status computed for a pod.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PodPlan {
-    /// To begin now, in this order.
+    /// The actions to start now, in order.
     pub actions: Vec<Action>,
-    /// To report.
+    /// The status to report.
     pub status: PodStatus,
-    /// When to decide again although nothing happened.
+    /// The time at which to plan again if nothing else happens.
     pub wake_at: Option<Timestamp>,
 }
 
-/// A plan in the making.
+/// A plan under construction.
 pub(crate) struct PlanBuilder {
     pub actions: Vec<Action>,
     pub wake_at: Option<Timestamp>,
@@ -52,7 +52,7 @@ impl PlanBuilder {
         self.actions.push(Action::Event(record));
     }
 
-    /// True if the time has come; otherwise the plan is made again then.
+    /// Returns true if `at` has passed. Otherwise schedules a wake-up for that time.
     pub fn due(&mut self, at: Timestamp) -> bool {
         if at <= self.now {
             return true;
@@ -62,7 +62,7 @@ impl PlanBuilder {
     }
 }
 
-/// Decides what to begin for the pod now. Pure: the same input gives the same plan.
+/// Computes the pod's plan. The function is pure, so the same input gives the same plan.
 pub fn decide(pod: &Pod, runtime: &PodRuntime, now: Timestamp) -> PodPlan {
     let mut builder = PlanBuilder {
         actions: Vec::new(),
@@ -87,9 +87,9 @@ pub fn decide(pod: &Pod, runtime: &PodRuntime, now: Timestamp) -> PodPlan {
     }
 }
 
-/// A pod that is to run.
+/// Plans for a pod that should be running.
 fn run(pod: &Pod, containers: &[SpecContainer], runtime: &PodRuntime, builder: &mut PlanBuilder) {
-    // Before anything else: without them it may not be here at all.
+    // Allocate devices first, because the pod is rejected if that fails.
     if !devices::ready(containers, runtime) {
         if runtime.devices != DeviceState::Asked {
             builder.push(Action::AllocateDevices);
@@ -126,12 +126,12 @@ fn run(pod: &Pod, containers: &[SpecContainer], runtime: &PodRuntime, builder: &
         let record = runtime.container(&found.container.name);
         sync_container(pod, found, &record, runtime, builder);
     }
-    // What a container gets must fit into what the pod has.
+    // Do not start containers until the pod cgroup has been enlarged for a resize.
     let awaits_pod_resize = runtime.resizing.as_ref().is_some_and(|it| !it.widened);
     if blocked || awaits_pod_resize {
         return;
     }
-    // Init containers one after the other; sidecars among them stay.
+    // Init containers run one at a time. Sidecars start in that order and keep running.
     for found in containers {
         let record = runtime.container(&found.container.name);
         match found.class {
@@ -155,7 +155,7 @@ fn run(pod: &Pod, containers: &[SpecContainer], runtime: &PodRuntime, builder: &
     }
 }
 
-/// Starts a container that is not alive and is to run, once its image is there and its time has come.
+/// Starts a container that should run, once its image is present and its backoff has expired.
 fn start_if_due(
     pod: &Pod,
     found: &SpecContainer,
@@ -167,12 +167,12 @@ fn start_if_due(
     if record.alive() {
         return;
     }
-    // Who mends the image's name does not wait for the faults of the old one.
+    // A changed image reference skips the old image's backoff.
     let named = container.image.as_deref().unwrap_or_default();
     let is_other = |image: &Option<String>| image.as_deref().is_some_and(|it| it != named);
     if let Some(exit) = record.last_exit.as_ref().filter(|_| !record.replace) {
         let again = match found.class {
-            // An init container of an earlier sandbox runs again whatever it said.
+            // An init container runs again in a new sandbox, regardless of its exit code.
             ContainerClass::Init if exit.sandbox != runtime.sandbox_attempt => true,
             _ => spec::should_restart(pod, found, exit.exit_code),
         };
@@ -255,7 +255,7 @@ fn start_if_due(
 fn ensure_image(container: &Container) -> Action {
     let image = container.image.clone().unwrap_or_default();
     let policy = container.image_pull_policy.clone().unwrap_or_else(|| {
-        // The API fills this in; the rule for a pod that comes without it is the same.
+        // The API server defaults the policy. Apply the same rule if it is missing.
         let name = image.rsplit('/').next().unwrap_or_default();
         let latest = !name.contains('@') && (!name.contains(':') || name.ends_with(":latest"));
         if latest { "Always" } else { "IfNotPresent" }.to_owned()
@@ -267,7 +267,7 @@ fn ensure_image(container: &Container) -> Action {
     }
 }
 
-/// Hooks, probes and stopping of a live instance.
+/// Plans the hooks, probes and stop of a running container.
 fn sync_container(
     pod: &Pod,
     found: &SpecContainer,
@@ -362,7 +362,7 @@ fn sync_container(
     );
 }
 
-/// Stops an instance whose startup or liveness probe failed too often.
+/// Stops a container whose startup or liveness probe reached its failure threshold. Returns true if it does.
 fn stop_if_failed(
     pod: &Pod,
     found: &SpecContainer,
@@ -409,7 +409,7 @@ fn stop_if_failed(
     false
 }
 
-/// Begins the probes of the given kinds that are due.
+/// Starts the probes of the given kinds that are due.
 pub(crate) fn probe(
     found: &SpecContainer,
     record: &ContainerRuntime,
@@ -452,7 +452,7 @@ pub(crate) fn probe(
     }
 }
 
-/// The next step of stopping an instance: hook, signal, kill.
+/// Plans the next step of stopping a container: preStop hook, stop signal, then `SIGKILL`.
 pub(crate) fn advance_stop(
     found: &SpecContainer,
     attempt: u32,
@@ -464,7 +464,7 @@ pub(crate) fn advance_stop(
         stopping.since,
         i64::try_from(stopping.grace_s).unwrap_or(i64::MAX / 1000),
     );
-    // Up to whole seconds: rounded down, a grace period would end up to a second early.
+    // Round up to whole seconds, or the grace period could end up to a second early.
     let left_ms = deadline.duration_since(builder.now).as_millis();
     let left_s = u64::try_from((left_ms + 999) / 1000).unwrap_or(0);
     let lifecycle = container.lifecycle.as_ref();

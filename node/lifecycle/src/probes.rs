@@ -1,4 +1,4 @@
-//! When probes run and what their results mean: the kubelet's prober, as values.
+//! Probe scheduling and thresholds: the logic of the kubelet's prober, without I/O.
 
 use crate::action::ProbeKind;
 use crate::backoff::after_s;
@@ -7,7 +7,7 @@ use crate::runtime::{ProbeTrack, Probes};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Probe};
 
-/// The spec of one of a container's probes.
+/// Returns the spec of one of a container's probes.
 pub(crate) fn spec_of(container: &Container, kind: ProbeKind) -> Option<&Probe> {
     match kind {
         ProbeKind::Startup => container.startup_probe.as_ref(),
@@ -16,7 +16,7 @@ pub(crate) fn spec_of(container: &Container, kind: ProbeKind) -> Option<&Probe> 
     }
 }
 
-/// The state of one of an instance's probes.
+/// Returns the state of one of a container's probes.
 pub(crate) fn track(probes: &Probes, kind: ProbeKind) -> &ProbeTrack {
     match kind {
         ProbeKind::Startup => &probes.startup,
@@ -25,7 +25,7 @@ pub(crate) fn track(probes: &Probes, kind: ProbeKind) -> &ProbeTrack {
     }
 }
 
-/// The same, to change.
+/// Returns the mutable state of one of a container's probes.
 pub(crate) fn track_mut(probes: &mut Probes, kind: ProbeKind) -> &mut ProbeTrack {
     match kind {
         ProbeKind::Startup => &mut probes.startup,
@@ -41,17 +41,17 @@ fn at_least_one(value: Option<i32>, default: u32) -> u32 {
         .unwrap_or(default)
 }
 
-/// Seconds between two runs.
+/// Returns the probe's period in seconds.
 fn period_s(probe: &Probe) -> i64 {
     i64::from(at_least_one(probe.period_seconds, 10))
 }
 
-/// Failures in a row that count as failed.
+/// Returns the number of consecutive failures after which the probe has failed.
 pub(crate) fn failure_threshold(probe: &Probe) -> u32 {
     at_least_one(probe.failure_threshold, 3)
 }
 
-/// When the probe is due, for an instance started at `started_at`; none while one is under way.
+/// Returns when the probe is next due for a container started at `started_at`, or `None` while it is running.
 pub(crate) fn due(track: &ProbeTrack, probe: &Probe, started_at: Timestamp) -> Option<Timestamp> {
     if track.in_flight {
         return None;
@@ -61,7 +61,7 @@ pub(crate) fn due(track: &ProbeTrack, probe: &Probe, started_at: Timestamp) -> O
     Some(track.next_at.map_or(first, |next| next.max(first)))
 }
 
-/// Takes in the result of a run.
+/// Applies the result of one probe run.
 pub(crate) fn observe(
     track: &mut ProbeTrack,
     probe: &Probe,
@@ -90,12 +90,12 @@ pub(crate) fn observe(
     }
 }
 
-/// Whether the probe has failed often enough to act.
+/// Returns true if the probe has reached its failure threshold.
 pub(crate) fn failed(track: &ProbeTrack, probe: &Probe) -> bool {
     track.failures >= failure_threshold(probe)
 }
 
-/// Whether the instance has started: postStart done, startup probe passed.
+/// Returns true if the container counts as started: its postStart hook has finished and its startup probe has passed.
 pub(crate) fn started(container: &Container, post_start: Option<bool>, probes: &Probes) -> bool {
     let has_hook = container
         .lifecycle

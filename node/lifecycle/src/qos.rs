@@ -1,4 +1,4 @@
-//! The pod's quality-of-service class.
+//! Computes a pod's quality of service (QoS) class.
 
 use k8s_openapi::api::core::v1::{Pod, ResourceRequirements};
 use trireme_model::quantity::Quantity;
@@ -14,7 +14,7 @@ fn positive(resources: &ResourceRequirements, limits: bool, name: &str) -> Optio
     (milli > 0).then_some(milli)
 }
 
-/// `Guaranteed`, `Burstable` or `BestEffort`, by the rules of Kubernetes: CPU and memory only.
+/// Returns `Guaranteed`, `Burstable` or `BestEffort`. As in Kubernetes, only CPU and memory count.
 pub fn class(pod: &Pod) -> &'static str {
     let Some(spec) = &pod.spec else {
         return "BestEffort";
@@ -22,7 +22,7 @@ pub fn class(pod: &Pod) -> &'static str {
     let empty = ResourceRequirements::default();
     let own = spec.resources.as_ref();
     let all: Vec<&ResourceRequirements> = match own {
-        // What the pod as a whole has counts alone.
+        // If pod-level resources are set, they alone determine the class.
         Some(own) if own.limits.is_some() || own.requests.is_some() => vec![own],
         _ => spec
             .init_containers

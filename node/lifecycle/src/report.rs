@@ -1,4 +1,4 @@
-//! What came of an action, or happened by itself.
+//! Reports: the results of actions, and other events that change a pod's state.
 
 use crate::action::{HookKind, ProbeKind};
 use crate::devices::DeviceHealth;
@@ -7,191 +7,191 @@ use crate::runtime::Outcome;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::LinuxContainerUser;
 
-/// How a start failed.
+/// The way in which a container start failed.
 #[derive(Clone, Debug, PartialEq)]
 pub enum StartFailure {
-    /// What the pod asks for cannot be resolved (`CreateContainerConfigError`).
+    /// The container's configuration cannot be resolved (`CreateContainerConfigError`).
     Config(String),
-    /// The container could not be made (`CreateContainerError`).
+    /// The container could not be created (`CreateContainerError`).
     Create(String),
-    /// It was made, and its process could not be started (`RunContainerError`, exit code 128).
+    /// The container was created, but its process could not be started (`RunContainerError`, exit code 128).
     Run {
-        /// The runtime's identifier.
+        /// The runtime's container ID.
         id: String,
-        /// Its words.
+        /// The runtime's error message.
         message: String,
     },
 }
 
-/// How looking for an image ended.
+/// The result of ensuring that an image is present.
 #[derive(Clone, Debug, PartialEq)]
 pub enum ImageOutcome {
-    /// A pull began. More follows.
+    /// A pull has started. Another outcome follows.
     Pulling,
-    /// It was there.
+    /// The image was already present.
     Present {
-        /// Name as resolved.
+        /// The resolved image reference.
         reference: String,
-        /// As `imageID` shows it.
+        /// The image ID, as shown in `imageID`.
         id: String,
     },
-    /// It was pulled.
+    /// The image was pulled.
     Pulled {
-        /// Name as resolved.
+        /// The resolved image reference.
         reference: String,
-        /// As `imageID` shows it.
+        /// The image ID, as shown in `imageID`.
         id: String,
-        /// For the event: how long it took, as Go prints a duration.
+        /// The pull duration in Go's format, for the event.
         took: String,
-        /// Bytes.
+        /// The image size in bytes.
         size_bytes: u64,
     },
-    /// It cannot be had.
+    /// The image is unavailable.
     Failed {
-        /// `ErrImagePull`, `ErrImageNeverPull` or `InvalidImageName`.
+        /// The waiting reason: `ErrImagePull`, `ErrImageNeverPull` or `InvalidImageName`.
         reason: String,
-        /// The registry's words.
+        /// The error message, usually from the registry.
         message: String,
     },
 }
 
-/// How a probe ended.
+/// The result of one probe run.
 #[derive(Clone, Debug, PartialEq)]
 pub enum ProbeOutcome {
-    /// It passed.
+    /// The probe passed.
     Success,
-    /// It passed, with something that its owner should know.
+    /// The probe passed with a warning.
     Warning(String),
-    /// It failed, with what it said.
+    /// The probe failed with this output.
     Failure(String),
-    /// It could not be carried out; counts neither way.
+    /// The probe could not be run. It counts as neither success nor failure.
     Unknown(String),
 }
 
-/// Something that happened.
+/// The result of an action, or another event that affects the pod.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Report {
-    /// The pod has its devices; how they are.
+    /// The pod's devices were allocated. Contains their health.
     DevicesAllocated(DeviceHealth),
-    /// It cannot have them, and why.
+    /// Device allocation failed. Contains the cause.
     DeviceAllocationFailed(String),
-    /// How its devices are now.
+    /// The health of the pod's devices changed.
     DeviceHealth(DeviceHealth),
     /// Every volume is ready.
     VolumesReady,
-    /// One or more could not be set up: one sentence each.
+    /// One or more volumes could not be set up. Contains one message for each.
     VolumesFailed(Vec<String>),
-    /// Drivers have not prepared what the pod claims, and why; tried again with the volumes.
+    /// DRA drivers failed to prepare the pod's ResourceClaims. This is retried together with the volumes.
     ClaimsFailed(String),
-    /// What was mounted is not any more (the machine was restarted).
+    /// The volumes are not mounted any more, because the machine rebooted.
     VolumesLost,
-    /// All are removed.
+    /// All volumes were removed.
     VolumesRemoved,
-    /// The namespaces are there.
+    /// The pod sandbox was created.
     SandboxReady {
-        /// The pod's address.
+        /// The pod's primary IP address.
         ip: String,
-        /// That of the second family, if it has one.
+        /// The pod's address in the secondary IP family, if any.
         second_ip: Option<String>,
     },
-    /// They could not be made.
+    /// The pod sandbox could not be created.
     SandboxFailed(String),
-    /// They were taken down.
+    /// The pod sandbox was removed.
     SandboxRemoved,
-    /// They are gone though nobody took them down (the machine was restarted).
+    /// The pod sandbox disappeared, for example because the machine rebooted.
     SandboxLost,
-    /// About a container's image.
+    /// The progress or result of ensuring a container's image.
     Image {
-        /// The container.
+        /// The container name.
         container: String,
-        /// The image as the pod names it.
+        /// The image reference from the pod spec.
         image: String,
-        /// What came of it.
+        /// The progress or result.
         outcome: ImageOutcome,
     },
-    /// Who the instance is that is being started.
+    /// The user that a starting container runs as.
     RunsAs {
-        /// The container.
+        /// The container name.
         container: String,
-        /// User and groups.
+        /// The UID, GID and supplementary groups.
         user: LinuxContainerUser,
     },
-    /// Its process runs.
+    /// A container's process is running.
     Started {
-        /// The container.
+        /// The container name.
         container: String,
-        /// The instance.
+        /// The attempt number.
         attempt: u32,
-        /// The runtime's identifier.
+        /// The runtime's container ID.
         id: String,
-        /// When.
+        /// The start time.
         at: Timestamp,
     },
-    /// It did not start.
+    /// A container failed to start.
     StartFailed {
-        /// The container.
+        /// The container name.
         container: String,
-        /// The instance.
+        /// The attempt number.
         attempt: u32,
-        /// Why.
+        /// The cause.
         failure: StartFailure,
     },
-    /// Its process ended.
+    /// A container's process exited.
     Exited {
-        /// The container.
+        /// The container name.
         container: String,
-        /// The instance.
+        /// The attempt number.
         attempt: u32,
-        /// Exit code; 128 + signal where a signal ended it.
+        /// The exit code, or 128 plus the signal number if a signal terminated the process.
         exit_code: i32,
-        /// The signal that ended it.
+        /// The signal that terminated the process, if any.
         signal: Option<i32>,
-        /// The kernel killed it for memory.
+        /// True if the OOM killer terminated the process.
         oom_killed: bool,
-        /// From its termination message path.
+        /// The termination message.
         message: String,
-        /// When.
+        /// The exit time.
         at: Timestamp,
     },
-    /// A hook ended.
+    /// A lifecycle hook finished.
     HookDone {
-        /// The container.
+        /// The container name.
         container: String,
-        /// The instance.
+        /// The attempt number.
         attempt: u32,
-        /// Which hook.
+        /// The kind of hook.
         kind: HookKind,
-        /// Why it failed, if it did.
+        /// The error, if the hook failed.
         error: Option<String>,
     },
-    /// A probe ended.
+    /// A probe run finished.
     Probe {
-        /// The container.
+        /// The container name.
         container: String,
-        /// The instance.
+        /// The attempt number.
         attempt: u32,
-        /// Which probe.
+        /// The kind of probe.
         kind: ProbeKind,
-        /// What it said.
+        /// The probe's result.
         outcome: ProbeOutcome,
     },
-    /// The node has looked at what the pod asks for since it changed.
+    /// The node evaluated a resize request.
     ResizeEvaluated {
-        /// What it asks for.
+        /// The requested resources.
         requested: Box<Allocation>,
-        /// The generation of the pod that does.
+        /// The pod generation that made the request.
         generation: Option<i64>,
-        /// Why it was not granted, if it was not.
+        /// The reason for rejecting or deferring the resize, or `None` if it was admitted.
         rejection: Option<ResizeRejection>,
     },
-    /// What was granted is in force, or as much of it as could be.
+    /// The allocated resources were applied, fully or in part.
     Resized(Box<Resized>),
-    /// What a start or a volume waited for may be there now (a ConfigMap appeared).
+    /// A dependency of a failed start or volume may be available now, for example a new ConfigMap.
     TryAgain,
-    /// The node ends it at once, for want of something or because it took too much.
+    /// The node evicts the pod immediately, for node pressure or for exceeding a storage limit.
     Evicted(Outcome),
-    /// The API object was deleted, by us or by somebody else.
+    /// The Pod object was deleted, by the agent or by another client.
     Deleted,
-    /// It could not be deleted.
+    /// Deleting the Pod object failed.
     DeleteFailed,
 }

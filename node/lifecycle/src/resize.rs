@@ -1,7 +1,7 @@
-//! Resizing a pod that runs: what a node grants it, whose turn it is, and how what was granted gets into force.
+//! In-place pod resize (KEP-1287): admission, ordering of pending requests, and the steps that apply a new allocation.
 //!
-//! The pod's spec is its wish. [`PodRuntime::allocated`] is what the node has granted, and a container that still has less or
-//! more says so in [`ContainerRuntime::still`].
+//! The pod spec holds the requested resources, and [`PodRuntime::allocated`] holds those that the node admitted. A
+//! container that still runs with its old resources records them in [`ContainerRuntime::still`].
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -21,18 +21,18 @@ use crate::runtime::{ContainerRuntime, Failure, Instance, PodRuntime, SandboxSta
 use crate::spec::SpecContainer;
 use crate::{backoff, qos};
 
-/// What a pod's containers have, and the pod as a whole where that is said.
+/// The resources of a pod's containers and, if set, its pod-level resources.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Allocation {
-    /// Shared by all containers.
+    /// Pod-level resources, shared by all containers.
     pub whole: Option<ResourceRequirements>,
-    /// By container.
+    /// Resources by container name.
     pub containers: BTreeMap<String, ResourceRequirements>,
 }
 
 impl Allocation {
-    /// What the pod asks for.
+    /// Returns the resources that the pod spec requests.
     pub fn of(pod: &Pod) -> Allocation {
         let Some(spec) = &pod.spec else {
             return Allocation::default();
@@ -46,42 +46,42 @@ impl Allocation {
     }
 }
 
-/// Why a wish is not granted, or not yet.
+/// The reason that a resize is rejected or deferred.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ResizeRejection {
-    /// `Deferred` or `Infeasible`.
+    /// The condition reason: `Deferred` or `Infeasible`.
     pub reason: String,
-    /// The same for a person.
+    /// The human-readable message.
     pub message: String,
 }
 
-/// A wish that is not granted.
+/// A resize request that has not been admitted.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Pending {
-    /// Why.
+    /// The reason that it was not admitted.
     pub refusal: ResizeRejection,
-    /// The generation of the pod that has the wish.
+    /// The pod generation that requested the resize.
     pub generation: Option<i64>,
-    /// When it was refused first.
+    /// The time of the first rejection.
     pub since: Timestamp,
 }
 
-/// What was granted and is not in force everywhere.
+/// An admitted resize that is not fully applied yet.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Resizing {
-    /// The generation of the pod that had the wish.
+    /// The pod generation that requested the resize.
     pub generation: Option<i64>,
-    /// What the pod as a whole had before.
+    /// The pod-level resources before the resize.
     pub whole: Option<ResourceRequirements>,
-    /// It is being put into force.
+    /// True while a `Resize` action is in progress.
     pub begun: bool,
-    /// The pod's own bounds leave room for what its containers get.
+    /// True once the pod cgroup's limits are large enough for the containers' new resources.
     pub widened: bool,
-    /// Why it could not be put into force; tried again.
+    /// The last failure to apply the resize, which is retried.
     pub failure: Option<Failure>,
 }
 
-/// The pod as the node runs it: with what it was granted in the place of what it asks for.
+/// Returns the pod with its allocated resources in place of the requested ones.
 pub fn allocated_pod(pod: &Arc<Pod>, runtime: &PodRuntime) -> Arc<Pod> {
     let Some(allocated) = &runtime.allocated else {
         return pod.clone();
@@ -100,7 +100,7 @@ pub fn allocated_pod(pod: &Arc<Pod>, runtime: &PodRuntime) -> Arc<Pod> {
     Arc::new(given)
 }
 
-/// What a container has been granted.
+/// Returns a container's allocated resources.
 pub(crate) fn allocated_resources(
     found: &SpecContainer,
     runtime: &PodRuntime,
@@ -111,7 +111,7 @@ pub(crate) fn allocated_resources(
     recorded.or(requested).cloned().unwrap_or_default()
 }
 
-/// The same of the pod as a whole, where anything is said of that.
+/// Returns the allocated pod-level resources, if any.
 pub(crate) fn allocated_pod_resources(
     pod: &Pod,
     runtime: &PodRuntime,
@@ -122,7 +122,7 @@ pub(crate) fn allocated_pod_resources(
     }
 }
 
-/// What the pod asks for, where that is something else than it was granted. A pod that ends has no wishes.
+/// Returns the requested resources if they differ from the allocation. Returns `None` for a terminating pod.
 pub fn pending_request(pod: &Pod, runtime: &PodRuntime) -> Option<Allocation> {
     let ends = pod.metadata.deletion_timestamp.is_some()
         || runtime.gone
@@ -132,13 +132,13 @@ pub fn pending_request(pod: &Pod, runtime: &PodRuntime) -> Option<Allocation> {
     Some(Allocation::of(pod)).filter(|wanted| wanted != allocated)
 }
 
-/// Whether the pod has a wish that the node has neither granted nor refused yet.
+/// Returns true if the pod has a resize request that the node has not evaluated yet.
 pub(crate) fn awaits_admission(pod: &Pod, runtime: &PodRuntime) -> bool {
     let rejected_generation = runtime.pending.as_ref().map(|it| it.generation);
     rejected_generation != Some(pod.metadata.generation) && pending_request(pod, runtime).is_some()
 }
 
-/// Whether the node has room for the wish of a pod beside the others that it runs.
+/// Checks that a pod's requested resources fit on the node alongside the other pods.
 pub fn admit_resize(node: &Node, others: &[&Pod], pod: &Pod) -> Result<(), ResizeRejection> {
     let reject = |reason: &str, message: String| {
         Err(ResizeRejection {
@@ -181,10 +181,11 @@ pub fn admit_resize(node: &Node, others: &[&Pod], pod: &Pod) -> Result<(), Resiz
     }
 }
 
-/// Who is served first: pods that do not ask for more, then by priority and class, then who has waited longest.
+/// Sort key for pending resizes: first those that request no increase, then by priority and QoS class, then the longest
+/// waiting.
 pub type ResizePriority = (bool, Reverse<i32>, bool, Timestamp);
 
-/// The pod's turn; `given` is the pod as it runs.
+/// Returns the sort key of a pod's resize. `allocated` is the pod with its allocated resources.
 pub fn resize_priority(pod: &Pod, allocated: &Pod, runtime: &PodRuntime) -> ResizePriority {
     let (wanted, has) = (admit::requests(pod), admit::requests(allocated));
     let is_increase = wanted.cpu_milli > has.cpu_milli || wanted.memory_bytes > has.memory_bytes;
@@ -198,7 +199,7 @@ pub fn resize_priority(pod: &Pod, allocated: &Pod, runtime: &PodRuntime) -> Resi
     )
 }
 
-/// What a container asks for, and what it may have: of its own, or with the others.
+/// Returns a container's request and limit for one resource. The limit falls back to the pod-level one.
 fn request_and_limit(
     own: &ResourceRequirements,
     whole: Option<&ResourceRequirements>,
@@ -211,7 +212,7 @@ fn request_and_limit(
     )
 }
 
-/// Whether a container has to end to get what was granted, as its `resizePolicy` says by resource.
+/// Returns true if the container's `resizePolicy` requires a restart for a resource that changed.
 pub(crate) fn needs_restart(
     container: &Container,
     record: &ContainerRuntime,
@@ -234,7 +235,7 @@ pub(crate) fn needs_restart(
         })
 }
 
-/// Brings what was granted into force, in as many steps as restarts of containers make of it.
+/// Plans the next step of applying an admitted resize. Container restarts can make it take several steps.
 pub(crate) fn plan(containers: &[SpecContainer], runtime: &PodRuntime, builder: &mut PlanBuilder) {
     let Some(resizing) = &runtime.resizing else {
         return;
@@ -277,7 +278,7 @@ pub(crate) fn plan(containers: &[SpecContainer], runtime: &PodRuntime, builder: 
     }
 }
 
-/// What the pod's conditions say of its wishes; when each began is for the caller to add.
+/// Returns the `PodResizePending` and `PodResizeInProgress` conditions. The caller sets the transition times.
 pub(crate) fn conditions(pod: &Pod, runtime: &PodRuntime) -> Vec<PodCondition> {
     let condition = |name: &str, reason: &str, message: &str, generation: Option<i64>| {
         let text = |text: &str| (!text.is_empty()).then(|| text.to_owned());
@@ -305,7 +306,7 @@ pub(crate) fn conditions(pod: &Pod, runtime: &PodRuntime) -> Vec<PodCondition> {
     list
 }
 
-/// For events: who gets what, as the kubelet writes it.
+/// Formats an allocation for resize events, in the kubelet's format.
 fn summary(
     pod: &Pod,
     allocation: &Allocation,
@@ -339,7 +340,7 @@ fn summary(
 }
 
 impl PodRuntime {
-    /// A wish was granted, or not.
+    /// Records that a resize was admitted, deferred or rejected, and returns the event for it.
     pub(crate) fn observe_resize_admission(
         &mut self,
         pod: &Pod,
@@ -393,7 +394,7 @@ impl PodRuntime {
         Some(EventRecord::normal("ResizeStarted", message, None))
     }
 
-    /// As much as could be put into force was.
+    /// Records the result of a `Resize` action and returns the event for it, if any.
     pub(crate) fn observe_resized(
         &mut self,
         pod: &Pod,
@@ -421,7 +422,7 @@ impl PodRuntime {
         let resizing = self.resizing.as_mut()?;
         resizing.begun = false;
         if done.allocation != granted {
-            // Something else was granted meanwhile, and is yet to be put into force.
+            // A newer resize was admitted in the meantime and still has to be applied.
             return None;
         }
         resizing.widened |= done.widened;
@@ -453,23 +454,23 @@ impl PodRuntime {
 }
 
 impl ContainerRuntime {
-    /// Whether it lives with what it had before.
+    /// Returns true if the container is still running with its old resources.
     fn has_old_resources(&self) -> bool {
         self.alive() && self.still.is_some()
     }
 }
 
-/// How far putting into force came.
+/// The result of a `Resize` action.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Resized {
-    /// What was to be put into force.
+    /// The allocation that was being applied.
     pub allocation: Allocation,
-    /// The containers that have it now: names and instances.
+    /// Names and attempts of the containers that were resized.
     pub containers: Vec<(String, u32)>,
-    /// The pod's own bounds leave room for it.
+    /// True if the pod cgroup's limits are large enough for the allocation.
     pub widened: bool,
-    /// The pod's own bounds are what was granted.
+    /// True if the pod cgroup has its final limits.
     pub last: bool,
-    /// Why there is no more of it.
+    /// The error that stopped the resize, if any.
     pub error: Option<String>,
 }

@@ -1,5 +1,5 @@
-//! The rule `RestartAllContainers` (KEP-5532): after one container's end the whole pod begins anew, with the address, volumes
-//! and devices that it has.
+//! The `RestartAllContainers` rule (KEP-5532): one container's exit restarts the whole pod, which keeps its IP, volumes
+//! and devices.
 
 use crate::action::{Action, StopReason};
 use crate::phase;
@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::Pod;
 
 const ACTION: &str = "RestartAllContainers";
 
-/// Whether any of the containers has such a rule.
+/// Returns true if any container has a `RestartAllContainers` rule.
 pub(crate) fn has_rule(containers: &[SpecContainer]) -> bool {
     let rules = containers
         .iter()
@@ -19,14 +19,14 @@ pub(crate) fn has_rule(containers: &[SpecContainer]) -> bool {
 }
 
 impl PodRuntime {
-    /// Looks at an instance's end before that is recorded.
+    /// Triggers a restart of all containers if this exit matches a rule. Call it before the exit is recorded.
     pub(crate) fn restart_all_after(&mut self, pod: &Pod, name: &str, ended: u32, exit_code: i32) {
         let containers = spec::containers(pod);
         let own = containers.iter().find(|it| it.container.name == name);
         let rule_action = own.and_then(|it| spec::matching_rule_action(&it.container, exit_code));
         let record = self.container(name);
         let is_current = matches!(record.instance, Instance::Starting { attempt } | Instance::Running { attempt, .. } if attempt == ended);
-        // The node itself ends containers for these reasons.
+        // In these cases the node stopped the container itself, so rules do not apply.
         let is_expected = record.replace
             || self.restarting.is_some()
             || self.termination.is_some()
@@ -35,7 +35,7 @@ impl PodRuntime {
             return;
         }
         self.restarting = Some(format!("container {name} exited with code {exit_code}"));
-        // It waits for its own back-off; the others have done no wrong.
+        // Only the container that exited is subject to its backoff. The others restart immediately.
         for found in &containers {
             if found.class != ContainerClass::Ephemeral
                 && found.container.name != name
@@ -47,7 +47,7 @@ impl PodRuntime {
     }
 }
 
-/// Kills what still runs, without hooks or grace.
+/// Kills the remaining containers without hooks or a grace period.
 pub(crate) fn plan(containers: &[SpecContainer], runtime: &PodRuntime, builder: &mut PlanBuilder) {
     if !runtime.any_alive() {
         builder.push(Action::RestartAll);

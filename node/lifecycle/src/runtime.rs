@@ -1,5 +1,4 @@
-//! What is known of a pod on this node. The agent keeps it on disk, so that a restarted agent
-//! continues where the last one was.
+//! The runtime state of a pod on this node. The agent checkpoints it, so that a restarted agent can resume.
 
 use crate::action::StopReason;
 use crate::backoff::BackOff;
@@ -10,325 +9,326 @@ use k8s_openapi::api::core::v1::{LinuxContainerUser, PodCondition, ResourceRequi
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// A failure that is tried again.
+/// A failure that will be retried.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Failure {
-    /// The reason as the status shows it, for instance `ErrImagePull`.
+    /// The reason shown in the status, for example `ErrImagePull`.
     pub reason: String,
-    /// What happened, in the words of whoever refused.
+    /// The error message.
     pub message: String,
-    /// When.
+    /// The time of the failure.
     pub at: Timestamp,
-    /// How many times in a row, from 1.
+    /// The number of consecutive failures, starting at 1.
     pub failures: u32,
 }
 
-/// The pod's volumes as one.
+/// The combined state of a pod's volumes.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub enum VolumeState {
-    /// Nothing is there.
+    /// No volume is set up.
     #[default]
     Absent,
-    /// Being set up.
+    /// The volumes are being set up.
     Preparing,
-    /// Ready to be mounted into containers.
+    /// The volumes are ready to be mounted into containers.
     Ready,
-    /// Could not be set up; will be tried again.
+    /// Setup failed and will be retried.
     Failed(Failure),
-    /// Being removed.
+    /// The volumes are being removed.
     Removing,
 }
 
-/// The namespaces that the pod's containers share.
+/// The state of the pod sandbox: the namespaces that the pod's containers share.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub enum SandboxState {
-    /// Nothing is there.
+    /// No sandbox exists.
     #[default]
     Absent,
-    /// Being made.
+    /// The sandbox is being created.
     Creating,
-    /// There, with the pod's address.
+    /// The sandbox exists.
     Ready {
-        /// The pod's address.
+        /// The pod's primary IP address.
         ip: String,
     },
-    /// Could not be made; will be tried again.
+    /// Creation failed and will be retried.
     Failed(Failure),
-    /// Being taken down.
+    /// The sandbox is being removed.
     Removing,
 }
 
-/// An image as far as one container's next start is concerned.
+/// The state of the image for a container's next start.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub enum ImageState {
-    /// Not asked for yet.
+    /// The image has not been checked yet.
     #[default]
     Unknown,
-    /// Being looked up or pulled.
+    /// The image is being looked up or pulled.
     Pulling {
-        /// How often it failed before.
+        /// The number of earlier consecutive failures.
         failures: u32,
     },
-    /// Present.
+    /// The image is present.
     Ready {
-        /// Name as resolved, for instance `docker.io/library/nginx:latest`.
+        /// The resolved reference, for example `docker.io/library/nginx:latest`.
         reference: String,
-        /// Its digest or repository@digest, as `imageID` shows it.
+        /// The digest or `repository@digest`, as shown in `imageID`.
         id: String,
     },
-    /// Could not be had; will be tried again.
+    /// The pull failed and will be retried.
     Failed(Failure),
 }
 
-/// How an instance of a container ended.
+/// The exit of one container attempt.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Exit {
-    /// Which instance, from 0.
+    /// The attempt number, starting at 0.
     pub attempt: u32,
-    /// The runtime's identifier.
+    /// The runtime's container ID.
     pub id: String,
-    /// Exit code; 128 + signal where a signal ended it.
+    /// The exit code, or 128 plus the signal number if a signal terminated the process.
     pub exit_code: i32,
-    /// The signal that ended it.
+    /// The signal that terminated the process, if any.
     pub signal: Option<i32>,
-    /// `Completed`, `Error`, `OOMKilled`, `StartError`…
+    /// The reason, such as `Completed`, `Error`, `OOMKilled` or `StartError`.
     pub reason: String,
-    /// What the container left at its termination message path, or why it could not start.
+    /// The termination message, or the start error.
     pub message: String,
-    /// When it started.
+    /// The start time.
     pub started_at: Option<Timestamp>,
-    /// When it ended.
+    /// The exit time.
     pub finished_at: Timestamp,
-    /// The sandbox that it ran in.
+    /// The sandbox attempt in which the container ran.
     pub sandbox: u32,
 }
 
-/// The state of one probe of one instance.
+/// The state of one probe of a running container.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct ProbeTrack {
-    /// When it is due; none before the first time.
+    /// The time of the next run, or `None` before the first.
     pub next_at: Option<Timestamp>,
-    /// Whether one is under way.
+    /// True while the probe is running.
     pub in_flight: bool,
-    /// Successes in a row.
+    /// The number of consecutive successes.
     pub successes: u32,
-    /// Failures in a row.
+    /// The number of consecutive failures.
     pub failures: u32,
-    /// Whether the success threshold was reached and the failure threshold not since.
+    /// True if the success threshold was reached more recently than the failure threshold.
     pub passing: bool,
 }
 
-/// The probes of one instance.
+/// The probe states of a running container.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Probes {
-    /// Until it passes, the others wait.
+    /// The startup probe. The other probes wait until it passes.
     pub startup: ProbeTrack,
-    /// Its failure restarts the container.
+    /// The liveness probe. Its failure restarts the container.
     pub liveness: ProbeTrack,
-    /// Decides whether services send traffic.
+    /// The readiness probe. It determines whether Services send traffic to the pod.
     pub readiness: ProbeTrack,
 }
 
-/// How far stopping a container has come.
+/// The progress of stopping a container.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum StopStage {
-    /// Nothing was done yet.
+    /// No step has been taken yet.
     Begun,
-    /// Its preStop hook runs.
+    /// The preStop hook is running.
     Hook,
-    /// The hook is done (or there is none); no signal was sent yet.
+    /// The preStop hook has finished or was skipped, and no signal has been sent yet.
     HookDone,
-    /// It was asked to end.
+    /// The stop signal was sent.
     Signalled {
-        /// When it will be killed.
+        /// The time at which `SIGKILL` follows.
         kill_at: Timestamp,
     },
-    /// It was killed at the time given; if it is still there, it is killed again.
+    /// `SIGKILL` was sent. It is resent if the container still exists.
     Killed {
-        /// When.
+        /// The time at which `SIGKILL` was sent.
         at: Timestamp,
     },
 }
 
-/// A container that is being stopped.
+/// The state of a container that is being stopped.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Stopping {
-    /// Why.
+    /// The reason for stopping.
     pub reason: StopReason,
-    /// When that began.
+    /// The time at which the stop began.
     pub since: Timestamp,
-    /// Seconds from then until it is killed.
+    /// Grace period in seconds, counted from `since`.
     pub grace_s: u64,
-    /// How far it has come.
+    /// The progress of the stop.
     pub stage: StopStage,
 }
 
 /// The live instance of a container, if any.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub enum Instance {
-    /// None.
+    /// The container is not starting or running.
     #[default]
     None,
-    /// Being created.
+    /// The container is being created and started.
     Starting {
-        /// Which instance, from 0.
+        /// The attempt number, starting at 0.
         attempt: u32,
     },
-    /// Its process runs.
+    /// The container's process is running.
     Running {
-        /// Which instance, from 0.
+        /// The attempt number, starting at 0.
         attempt: u32,
-        /// The runtime's identifier.
+        /// The runtime's container ID.
         id: String,
-        /// When its process was started.
+        /// The time at which the process started.
         started_at: Timestamp,
-        /// The sandbox that it runs in.
+        /// The sandbox attempt in which the container runs.
         sandbox: u32,
-        /// Whether its postStart hook has run: none = no hook or not begun, some(false) = under way.
+        /// State of the postStart hook: `None` if absent or not started, `Some(false)` while running, `Some(true)` when
+        /// finished.
         post_start: Option<bool>,
-        /// Its probes.
+        /// The state of the container's probes.
         probes: Probes,
-        /// Set when it is to end.
+        /// Set when the container is being stopped.
         stopping: Option<Stopping>,
     },
 }
 
-/// What is known of one container. What a record of an older agent lacks is as if it never happened.
+/// The runtime state of one container. Fields missing from an older agent's checkpoint get their defaults.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ContainerRuntime {
-    /// Instances begun so far; the restart count is one less.
+    /// The number of attempts so far. The restart count is one less.
     pub attempts: u32,
     /// The image for the next start.
     pub image: ImageState,
-    /// What the pod called it when it was asked for.
+    /// The image reference in the pod spec when the image was last requested.
     pub asked_image: Option<String>,
-    /// Who the latest instance runs as.
+    /// The user that the latest attempt runs as.
     pub user: Option<LinuxContainerUser>,
-    /// Name and identifier of the image that the latest instance was made from.
+    /// Resolved reference and ID of the latest attempt's image.
     pub running_image: Option<(String, String)>,
-    /// The image, as the pod named it, of the latest instance.
+    /// The image reference in the pod spec when the latest attempt started.
     pub started_image: Option<String>,
-    /// It is to be started again at once and whatever the restart policy: the pod wants another image, or more for it.
+    /// True if the container must restart immediately regardless of its restart policy, for example after an image
+    /// change or a resize.
     pub replace: bool,
     /// The live instance.
     pub instance: Instance,
-    /// Why the latest start did not give a running container.
+    /// The cause of the latest failed start.
     pub start_failure: Option<Failure>,
-    /// How the latest instance ended, unless it is alive.
+    /// The most recent exit.
     pub last_exit: Option<Exit>,
-    /// How the one before ended.
+    /// The exit before `last_exit`.
     pub previous_exit: Option<Exit>,
-    /// Waiting between restarts.
+    /// The restart backoff state.
     pub back_off: Option<BackOff>,
-    /// Whether the wait that is under way was told of by an event.
+    /// True if the `BackOff` event for the current delay was recorded.
     pub back_off_told: bool,
-    /// Whether it was started (startup probe and postStart done) at least once in this sandbox.
+    /// True if the container has passed its postStart hook and startup probe at least once in this sandbox.
     pub was_started: bool,
-    /// What the live instance still has, where the node has granted something else since.
+    /// The resources that the running container still has, if the node has since allocated different ones.
     pub still: Option<ResourceRequirements>,
 }
 
 impl ContainerRuntime {
-    /// Whether a process exists or may exist.
+    /// Returns true if the container is starting or running.
     pub fn alive(&self) -> bool {
         !matches!(self.instance, Instance::None)
     }
 
-    /// How often it was started again.
+    /// Returns the container's restart count.
     pub fn restart_count(&self) -> u32 {
         self.attempts.saturating_sub(1)
     }
 }
 
-/// A phase that the agent decided for the whole pod, with why; it does not change any more.
+/// A final phase that the agent decided for the pod, with its reason.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Outcome {
-    /// `Failed` or `Succeeded`.
+    /// The phase: `Failed` or `Succeeded`.
     pub phase: String,
-    /// For instance `DeadlineExceeded` or `OutOfcpu`.
+    /// The reason, for example `DeadlineExceeded` or `OutOfcpu`.
     pub reason: String,
-    /// The same for a person.
+    /// The human-readable message.
     pub message: String,
 }
 
-/// The pod is being ended.
+/// The state of a terminating pod.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Termination {
-    /// When that began on this node.
+    /// The time at which termination began on this node.
     pub since: Timestamp,
-    /// Seconds from then until every container is killed.
+    /// Grace period in seconds, counted from `since`, after which all containers are killed.
     pub grace_s: u64,
 }
 
-/// Removal of the API object.
+/// The state of deleting the Pod object.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub enum DeletionState {
-    /// Not asked for.
+    /// Deletion has not been requested.
     #[default]
     NotAsked,
-    /// Asked for.
+    /// Deletion has been requested.
     Asked,
-    /// Refused or unreachable; will be tried again.
+    /// The request failed at this time and will be retried.
     Failed(Timestamp),
 }
 
-/// Everything known of one pod on this node. What a record of an older agent lacks is as if it
-/// never happened.
+/// The runtime state of one pod on this node. Fields missing from an older agent's checkpoint get their defaults.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PodRuntime {
     /// The node's address, for `hostIP`.
     pub host_ip: String,
-    /// That of the second family, if it has one.
+    /// The node's address in the secondary IP family, if any.
     #[serde(rename = "host_ipv6")]
     pub second_host_ip: Option<String>,
-    /// When the node first saw the pod.
+    /// The time at which the node first saw the pod.
     pub start_time: Option<Timestamp>,
-    /// The API object is gone: what is left here has no owner.
+    /// True if the Pod object was deleted from the API server.
     pub gone: bool,
-    /// A decision for the whole pod.
+    /// The pod's final phase, if the agent has decided it.
     pub outcome: Option<Outcome>,
-    /// Its devices.
+    /// The state of the pod's device allocation.
     pub devices: DeviceState,
-    /// How they are, or were when it had them.
+    /// The last known health of the pod's devices.
     pub device_health: DeviceHealth,
-    /// Its volumes.
+    /// The state of the pod's volumes.
     pub volumes: VolumeState,
-    /// Failures in a row of setting them up.
+    /// The number of consecutive volume setup failures.
     pub failed_mounts: u32,
-    /// Its namespaces.
+    /// The state of the pod sandbox.
     pub sandbox: SandboxState,
-    /// Failures in a row of making them.
+    /// The number of consecutive sandbox creation failures.
     pub failed_sandboxes: u32,
-    /// Counts the pod's beginnings, from 1: sandboxes that became ready, and restarts of all containers.
+    /// Counts sandbox creations and restarts of all containers, starting at 1.
     pub sandbox_attempt: u32,
-    /// The latest address; outlives the sandbox.
+    /// The pod's latest primary IP address. It is kept after the sandbox is removed.
     pub ip: Option<String>,
-    /// That of the second family beside it.
+    /// The pod's address in the secondary IP family, if any.
     #[serde(rename = "ipv6")]
     pub second_ip: Option<String>,
-    /// Its containers by name (init, application and ephemeral containers share one space). Boxed, as a map has room for
-    /// eleven from the first on, and most pods have one.
+    /// Init, app and ephemeral containers by name. The values are boxed because a `BTreeMap` node allocates eleven
+    /// slots, and most pods have one container.
     pub containers: BTreeMap<String, Box<ContainerRuntime>>,
-    /// While all containers are ended in order to run again: why.
+    /// The cause, while all containers are being stopped for `RestartAllContainers`.
     pub restarting: Option<String>,
-    /// Set when the pod is being ended.
+    /// Set when the pod is terminating.
     pub termination: Option<Termination>,
-    /// Removal of the API object.
+    /// The state of deleting the Pod object.
     pub deletion: DeletionState,
-    /// The conditions as last computed: transition times come from here.
+    /// The last computed conditions, which supply the transition times.
     pub conditions: Vec<PodCondition>,
-    /// What the node has granted to it and its containers; none: what the pod asks for.
+    /// The resources that the node allocated. `None` means those in the pod spec.
     pub allocated: Option<Allocation>,
-    /// It asks for something else, which the node has not granted.
+    /// A resize request that the node has deferred or rejected.
     pub pending: Option<Pending>,
-    /// What was granted last is not in force yet.
+    /// An admitted resize that is not fully applied yet.
     pub resizing: Option<Resizing>,
 }
 
 impl PodRuntime {
-    /// Nothing is known yet of a pod that this node sees for the first time.
+    /// Creates the state for a pod that this node sees for the first time.
     pub fn new(host_ip: &str, now: Timestamp) -> Self {
         PodRuntime {
             host_ip: host_ip.to_owned(),
@@ -337,18 +337,18 @@ impl PodRuntime {
         }
     }
 
-    /// The container's record; an empty one if nothing happened yet.
+    /// Returns a container's state, or the default state if it has none yet.
     pub fn container(&self, name: &str) -> ContainerRuntime {
         let known = self.containers.get(name);
         known.map(|it| (**it).clone()).unwrap_or_default()
     }
 
-    /// Whether any process of the pod exists or may exist.
+    /// Returns true if any container is starting or running.
     pub fn any_alive(&self) -> bool {
         self.containers.values().any(|it| it.alive())
     }
 
-    /// Keeps what later decisions need of a status that was computed.
+    /// Stores the parts of a computed status that later plans need.
     pub fn record_status(&mut self, status: &k8s_openapi::api::core::v1::PodStatus) {
         if let Some(conditions) = &status.conditions {
             self.conditions.clone_from(conditions);

@@ -1,14 +1,14 @@
-//! The parts of a pod's spec that decisions read.
+//! Helpers for reading a pod spec: container classes, restart policies and the grace period.
 
 use k8s_openapi::api::core::v1::{Container, Pod, PodSpec};
 use trireme_model::typed::Typed;
 
-/// What kind of container.
+/// The class of a container within its pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ContainerClass {
-    /// Runs to its end before the next one.
+    /// A regular init container, which runs to completion before the next one starts.
     Init,
-    /// An init container with `restartPolicy: Always`: runs beside the others to the pod's end.
+    /// An init container with `restartPolicy: Always`, which runs alongside the others until the pod terminates.
     Sidecar,
     /// An application container.
     App,
@@ -19,13 +19,13 @@ pub enum ContainerClass {
 /// A container with its class.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SpecContainer {
-    /// What kind.
+    /// The container's class.
     pub class: ContainerClass,
-    /// Its spec.
+    /// The container's spec.
     pub container: Container,
 }
 
-/// Every container of the pod: init containers in order, application containers, ephemeral ones.
+/// Returns all of a pod's containers: init containers in order, then app containers, then ephemeral containers.
 pub fn containers(pod: &Pod) -> Vec<SpecContainer> {
     let Some(spec) = &pod.spec else {
         return Vec::new();
@@ -48,7 +48,7 @@ pub fn containers(pod: &Pod) -> Vec<SpecContainer> {
         });
     }
     for container in spec.ephemeral_containers.iter().flatten() {
-        // The two types have the same JSON but for targetContainerName, which starting ignores.
+        // The two types have the same JSON except for `targetContainerName`, which is not needed here.
         let converted = serde_json::to_value(container)
             .ok()
             .and_then(|json| Container::read(json).ok());
@@ -62,7 +62,7 @@ pub fn containers(pod: &Pod) -> Vec<SpecContainer> {
     found
 }
 
-/// `spec.containers{name}`: the field that an event about a container names.
+/// Returns the `fieldPath` for an event about a container, such as `spec.containers{name}`.
 pub fn field_path(pod: &Pod, name: &str) -> String {
     let list = match containers(pod).iter().find(|c| c.container.name == name) {
         Some(found) => match found.class {
@@ -75,12 +75,13 @@ pub fn field_path(pod: &Pod, name: &str) -> String {
     format!("spec.{list}{{{name}}}")
 }
 
-/// The pod's restart policy.
+/// Returns the pod's restart policy.
 pub(crate) fn restart_policy(spec: &PodSpec) -> &str {
     spec.restart_policy.as_deref().unwrap_or("Always")
 }
 
-/// The action of the container's first rule that is about this code. Each of them starts it again.
+/// Returns the action of the first `restartPolicyRules` entry that matches the exit code. Every action restarts the
+/// container.
 pub(crate) fn matching_rule_action(container: &Container, exit_code: i32) -> Option<&str> {
     let mut rules = container.restart_policy_rules.iter().flatten();
     rules.find_map(|rule| {
@@ -90,7 +91,7 @@ pub(crate) fn matching_rule_action(container: &Container, exit_code: i32) -> Opt
     })
 }
 
-/// Whether the pod has devices by dynamic resource allocation.
+/// Returns true if the pod uses ResourceClaims (DRA).
 pub(crate) fn has_claims(pod: &Pod) -> bool {
     let mut own = pod
         .spec
@@ -100,7 +101,7 @@ pub(crate) fn has_claims(pod: &Pod) -> bool {
     own.next().is_some() || status.any(|it| it.extended_resource_claim_status.is_some())
 }
 
-/// Whether a container that ended with this code is started again.
+/// Returns true if a container that exited with this code is restarted.
 pub(crate) fn should_restart(pod: &Pod, found: &SpecContainer, exit_code: i32) -> bool {
     let container = &found.container;
     match found.class {
@@ -122,7 +123,7 @@ pub(crate) fn should_restart(pod: &Pod, found: &SpecContainer, exit_code: i32) -
     }
 }
 
-/// `name_namespace(uid)`: how the kubelet writes a pod in messages.
+/// Formats a pod as `name_namespace(uid)`, as the kubelet does in messages.
 pub(crate) fn pod_title(pod: &Pod) -> String {
     let empty = String::new();
     format!(
@@ -133,7 +134,7 @@ pub(crate) fn pod_title(pod: &Pod) -> String {
     )
 }
 
-/// Seconds that the pod's containers get to end by themselves.
+/// Returns the pod's termination grace period in seconds.
 pub(crate) fn grace_s(pod: &Pod) -> u64 {
     pod.spec
         .as_ref()

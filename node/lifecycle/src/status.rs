@@ -1,4 +1,4 @@
-//! The status that the API shows for the pod.
+//! Computes a pod's API status from its runtime state.
 
 use crate::backoff::{self, BackOff};
 use crate::runtime::{ContainerRuntime, Exit, ImageState, Instance, PodRuntime, VolumeState};
@@ -11,10 +11,10 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-/// The name of the runtime in container identifiers.
+/// The runtime prefix of container IDs in the status.
 pub(crate) const RUNTIME_SCHEME: &str = "trireme://";
 
-/// A time with whole seconds, as the API keeps them.
+/// Truncates a timestamp to whole seconds, the precision of the API.
 pub(crate) fn api_time(at: Timestamp) -> Time {
     let whole = at.round(
         TimestampRound::new()
@@ -24,7 +24,7 @@ pub(crate) fn api_time(at: Timestamp) -> Time {
     Time(whole.unwrap_or(at))
 }
 
-/// Whether the container has started: what lets the next init container begin, and `started`.
+/// Returns the container's `started` status. For a sidecar, it also allows the next init container to start.
 pub(crate) fn has_started(found: &SpecContainer, record: &ContainerRuntime) -> bool {
     match &record.instance {
         Instance::Running {
@@ -72,8 +72,7 @@ fn waiting(reason: &str, message: Option<String>) -> ContainerState {
     }
 }
 
-/// Why a container that is not running and should be is not, if there is more to say than that
-/// it is being created.
+/// Returns the waiting state of a container that is held up by a backoff or a failure, if it is.
 fn blocked_state(
     pod: &Pod,
     found: &SpecContainer,
@@ -111,7 +110,7 @@ fn blocked_state(
         ImageState::Failed(failure) => {
             return Some(waiting(&failure.reason, Some(failure.message.clone())));
         }
-        // While it is tried again, the last word on it stays.
+        // Keep showing the backoff while the pull is retried.
         ImageState::Pulling { failures } if *failures > 0 => {
             let message = format!("Back-off pulling image \"{image}\"");
             return Some(waiting("ImagePullBackOff", Some(message)));
@@ -157,7 +156,8 @@ fn container_status(
             let again = !is_terminating && (restarts || record.replace || record.alive());
             match blocked_state(pod, found, &record, now).filter(|_| again) {
                 Some(state) => state,
-                // By its policy the end would be for good, and the API would hold it to that.
+                // Do not report `terminated`. Under the container's restart policy, the API server would treat that
+                // state as final.
                 None if again && !restarts => waiting(default_reason, None),
                 None => {
                     last_state = record.previous_exit.as_ref().map(terminated);
@@ -174,7 +174,7 @@ fn container_status(
         .running_image
         .clone()
         .unwrap_or((image, String::new()));
-    // Of what was never there, there is nothing to say.
+    // Report no resources for a container that has never started.
     let allocated = (record.attempts > 0).then(|| resize::allocated_resources(found, runtime));
     let actual = record.still.clone().filter(|_| record.alive());
     let mounts = found
@@ -219,7 +219,7 @@ fn mount_status(mount: &VolumeMount) -> VolumeMountStatus {
     }
 }
 
-/// An address and, behind it, that of the second family.
+/// Returns the list of the primary and, if present, the secondary IP address.
 fn ip_list<T>(
     ip: &Option<String>,
     second_ip: &Option<String>,
@@ -230,7 +230,7 @@ fn ip_list<T>(
     Some(all.map(entry).collect())
 }
 
-/// Computes the pod's whole status.
+/// Computes the pod's full status.
 pub(crate) fn status(
     pod: &Pod,
     containers: &[SpecContainer],
@@ -256,7 +256,7 @@ pub(crate) fn status(
     };
     let mut phase = phase::phase(pod, containers, runtime);
     let has_ended = matches!(phase, "Succeeded" | "Failed");
-    // Others get its devices when it has ended: not before their drivers have taken them back.
+    // A terminal phase frees the pod's claims for other pods, so delay it until the drivers have unprepared them.
     if has_ended && spec::has_claims(pod) && runtime.volumes != VolumeState::Absent {
         phase = match pod.status.as_ref().and_then(|it| it.phase.as_deref()) {
             Some("Succeeded" | "Failed") => phase,
@@ -264,9 +264,10 @@ pub(crate) fn status(
             _ => "Pending",
         };
     }
-    // Clients take a generation that was seen, without a condition about resizing, for one that is in force.
+    // Clients treat an observed generation without a resize condition as applied, so omit it until the resize is
+    // evaluated.
     let is_observed = has_ended || !resize::awaits_admission(pod, runtime);
-    // A pod that the node refused has no container statuses, as with the kubelet.
+    // As with the kubelet, a rejected pod has no container statuses.
     let rejected = runtime.outcome.is_some() && runtime.containers.is_empty();
     let (init, app, ephemeral) = if rejected {
         (None, None, None)
@@ -289,7 +290,8 @@ pub(crate) fn status(
         pod_ips: ip_list(&ip, &runtime.second_ip, |ip| PodIP { ip }),
         pod_ip: ip,
         start_time: runtime.start_time.map(api_time),
-        // The API refuses a status with another class than it gave the pod, and all else in it with that.
+        // Keep the QoS class that the API server assigned, because it rejects the whole status update if the class
+        // differs.
         qos_class: (pod.status.as_ref().and_then(|it| it.qos_class.clone()))
             .or_else(|| (!rejected).then(|| qos::class(pod).to_owned())),
         observed_generation: pod.metadata.generation.filter(|_| is_observed),

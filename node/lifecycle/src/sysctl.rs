@@ -1,11 +1,10 @@
-//! Which of the kernel's settings a pod may change: those that belong to its own namespaces and harm no other pod, and what
-//! the operator allows beyond them.
+//! Sysctl admission: a pod may set the safe, namespaced sysctls, plus those that the operator allows.
 
 use k8s_openapi::api::core::v1::Pod;
 
 use crate::runtime::Outcome;
 
-/// As the kubelet has them.
+/// The kubelet's list of safe sysctls.
 const SAFE: [&str; 12] = [
     "kernel.shm_rmid_forced",
     "net.ipv4.ip_local_port_range",
@@ -27,7 +26,7 @@ enum Namespace {
     Net,
 }
 
-/// Whose setting it is; `None`: the whole machine's.
+/// Returns the kernel namespace of a sysctl, or `None` if it is host-wide.
 fn namespace(name: &str) -> Option<Namespace> {
     let ipc = ["kernel.shm", "kernel.msg", "fs.mqueue."];
     if name.starts_with("net.") {
@@ -39,7 +38,7 @@ fn namespace(name: &str) -> Option<Namespace> {
     }
 }
 
-/// With dots between its parts, however it was written: the first separator says which is meant.
+/// Converts a sysctl name to dotted form. The first separator determines which form the input uses.
 fn normalized(name: &str) -> String {
     let swap = |character| match character {
         '.' => '/',
@@ -60,10 +59,10 @@ fn normalized(name: &str) -> String {
 )]
 pub struct NotNamespaced(String);
 
-/// Whether an operator may allow a name, or all that begin with what stands before a final `*`.
+/// Validates an operator's allowlist pattern: a sysctl name, or a prefix followed by `*`.
 ///
 /// # Errors
-/// When it is a setting of the whole machine.
+/// Fails if the pattern is not limited to namespaced sysctls.
 pub fn validate_pattern(pattern: &str) -> Result<(), NotNamespaced> {
     let name = normalized(pattern.trim_end_matches('*'));
     match namespace(&name) {
@@ -72,10 +71,10 @@ pub fn validate_pattern(pattern: &str) -> Result<(), NotNamespaced> {
     }
 }
 
-/// Whether the node does what a pod asks for; `allowed` are the operator's patterns.
+/// Checks a pod's sysctls against the safe list and the operator's `allowed` patterns.
 ///
 /// # Errors
-/// How the pod ends instead.
+/// Returns the outcome of the rejected pod.
 pub fn admit(pod: &Pod, allowed: &[String]) -> Result<(), Outcome> {
     let spec = pod.spec.iter();
     let context = spec.clone().flat_map(|spec| &spec.security_context);
@@ -133,7 +132,8 @@ mod tests {
             admission("kernel.msgmax", false, &[]).unwrap_err(),
             "Pod was rejected: forbidden sysctl: \"kernel.msgmax\" not allowlisted"
         );
-        // Whatever was allowed, or stored before names were checked.
+        // Host-wide and malformed names are rejected regardless of the allowlist, even in pods stored before validation
+        // existed.
         for name in [
             "vm.swappiness",
             "kernel.panic",

@@ -1,4 +1,4 @@
-//! Ending a pod: deleted, over its deadline, decided against, or finished.
+//! Pod termination: after deletion, an exceeded deadline, rejection or eviction, or completion.
 
 use crate::action::{Action, EventRecord, ProbeKind, StopReason};
 use crate::backoff;
@@ -12,19 +12,18 @@ use crate::runtime::{
 use crate::spec::{self, ContainerClass, SpecContainer};
 use k8s_openapi::api::core::v1::Pod;
 
-/// Seconds for containers whose API object was removed by force: the kubelet's least.
+/// Grace period for a force-deleted or evicted pod: the kubelet's minimum.
 const FORCED_GRACE_S: u64 = 1;
-/// Seconds that a sidecar has to end although it waited for the application through the pod's whole
-/// time: the kubelet's least, so that it can close its connections.
+/// Minimum grace period for a sidecar, even if the app containers used up the pod's, so that it can close its
+/// connections. The value is the kubelet's.
 const MIN_SIDECAR_GRACE_S: u64 = 2;
-/// Seconds between two tries to delete the API object.
+/// Interval between attempts to delete the Pod object.
 const DELETE_RETRY_INTERVAL_S: i64 = 1;
 
-/// Whether the pod is to end; begins it (or shortens it) if so.
+/// Returns true if the pod must terminate, and plans the start of termination or a shorter grace period.
 pub(crate) fn should_terminate(pod: &Pod, runtime: &PodRuntime, builder: &mut PlanBuilder) -> bool {
     if runtime.gone {
-        // Whoever removed the object by force wants the name free; a pod that was ending keeps
-        // the time it had.
+        // A force deletion should free the name quickly, but a pod that was already terminating keeps its grace period.
         let grace = if runtime.termination.is_some() {
             return true;
         } else if pod.metadata.deletion_timestamp.is_some() {
@@ -50,7 +49,7 @@ pub(crate) fn should_terminate(pod: &Pod, runtime: &PodRuntime, builder: &mut Pl
         begin(runtime, grace, Some(outcome.clone()), builder);
         return true;
     }
-    // Somebody else (the eviction or garbage collection of pods) has declared it over.
+    // Another component, such as eviction or the pod garbage collector, has set a terminal phase.
     let status = pod.status.as_ref();
     if let Some(phase @ ("Failed" | "Succeeded")) = status.and_then(|s| s.phase.as_deref()) {
         let text = |value: Option<&String>| value.cloned().unwrap_or_default();
@@ -59,7 +58,7 @@ pub(crate) fn should_terminate(pod: &Pod, runtime: &PodRuntime, builder: &mut Pl
             reason: text(status.and_then(|s| s.reason.as_ref())),
             message: text(status.and_then(|s| s.message.as_ref())),
         };
-        // Our own report of a pod that ended by itself comes back like this, too.
+        // The agent's own status for a finished pod also arrives here, and needs no termination.
         if !crate::phase::finished(pod, &spec::containers(pod), runtime) {
             begin(runtime, spec::grace_s(pod), Some(outcome), builder);
             return true;
@@ -99,12 +98,12 @@ fn deletion_grace_s(pod: &Pod) -> u64 {
         .max(FORCED_GRACE_S)
 }
 
-/// Begins ending the pod, or shortens the time it has.
+/// Starts terminating the pod, or shortens its grace period.
 fn begin(runtime: &PodRuntime, grace_s: u64, outcome: Option<Outcome>, builder: &mut PlanBuilder) {
     match &runtime.termination {
         Some(termination) => {
             let elapsed = seconds_between(termination.since, builder.now);
-            // The same grace as before, counted from the same beginning, is no news.
+            // Do nothing unless the new grace period ends earlier than the current one.
             if grace_s < termination.grace_s
                 && elapsed.saturating_add(grace_s) < termination.grace_s
             {
@@ -115,7 +114,7 @@ fn begin(runtime: &PodRuntime, grace_s: u64, outcome: Option<Outcome>, builder: 
     }
 }
 
-/// A pod that is to end.
+/// Plans for a terminating pod.
 pub(crate) fn plan(
     pod: &Pod,
     containers: &[SpecContainer],
@@ -123,7 +122,7 @@ pub(crate) fn plan(
     builder: &mut PlanBuilder,
 ) {
     let Some(termination) = &runtime.termination else {
-        return; // just begun: the next plan continues
+        return; // Termination has just started. The next plan continues it.
     };
     stop_all(
         containers,
@@ -153,7 +152,7 @@ pub(crate) fn plan(
     }
 }
 
-/// A pod whose containers have ended for good: sidecars stop, everything but logs is released.
+/// Plans for a finished pod: stops its sidecars and releases everything except logs.
 pub(crate) fn finish(
     pod: &Pod,
     containers: &[SpecContainer],
@@ -164,7 +163,7 @@ pub(crate) fn finish(
     release(runtime, builder);
 }
 
-/// Stops the application's containers together, then sidecars from the last to the first.
+/// Stops the app containers in parallel, then the sidecars in reverse order.
 fn stop_all(
     containers: &[SpecContainer],
     runtime: &PodRuntime,
@@ -189,7 +188,7 @@ fn stop_all(
         };
         let waits =
             found.class == ContainerClass::Sidecar && (others || Some(index) != last_sidecar);
-        // When the pod's time is over nobody waits for anybody.
+        // Once the pod's grace period has expired, sidecars stop without waiting for other containers.
         let mut left_s = termination.map_or(grace_s, |t| {
             t.grace_s
                 .saturating_sub(seconds_between(t.since, builder.now))
@@ -223,7 +222,7 @@ fn stop_all(
                 });
             }
             Some(stopping) => {
-                // A second of tolerance: both sides are rounded down.
+                // Allow one second of tolerance, because both values are rounded down.
                 let elapsed = seconds_between(stopping.since, builder.now);
                 if elapsed.saturating_add(left_s).saturating_add(1) < stopping.grace_s {
                     builder.push(Action::Stop {
@@ -241,7 +240,8 @@ fn stop_all(
     }
 }
 
-/// Gives back the devices and takes down the sandbox, then the volumes, once nothing is alive. True when all is released.
+/// Once no container is alive, releases the devices, then the sandbox, then the volumes. Returns true when all are
+/// released.
 fn release(runtime: &PodRuntime, builder: &mut PlanBuilder) -> bool {
     if runtime.any_alive() {
         return false;

@@ -1,13 +1,14 @@
-//! Which of the host's users and groups a pod gets as its own, where it asks for that (`hostUsers: false`).
+//! User namespaces (`hostUsers: false`): selects the range of host UIDs and GIDs for each pod.
 
 use std::collections::BTreeSet;
 
-/// As many as a pod has. Each range begins at a multiple, so no two share a user.
+/// Number of IDs per pod. Each range starts at a multiple of this, so ranges never overlap.
 pub const PER_POD: u32 = 65_536;
-/// Whose subordinate users are for pods: the kubelet's name, so that one line in `/etc/subuid` does for both.
+/// The user whose subordinate IDs are used for pods. It is the kubelet's name, so that one line in `/etc/subuid` serves
+/// both.
 const OWNER: &str = "kubelet";
 
-/// The host's users that are for pods, in ranges of [`PER_POD`].
+/// The host IDs that are available for pods, in ranges of [`PER_POD`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct IdRanges {
     first: u32,
@@ -36,7 +37,8 @@ pub enum RangeError {
 }
 
 impl IdRanges {
-    /// What `/etc/subuid` and `/etc/subgid` say, or those that follow the host's own 65,536.
+    /// Parses the contents of `/etc/subuid` and `/etc/subgid`. Without an entry, uses the IDs after the host's own
+    /// 65,536.
     pub fn read(users: &str, groups: &str, max_pods: u32) -> Result<IdRanges, RangeError> {
         let range = |text: &str, file: &'static str| {
             let found =
@@ -46,7 +48,7 @@ impl IdRanges {
         let found = [range(users, "/etc/subuid"), range(groups, "/etc/subgid")];
         let (first, length) = match found {
             [None, None] => {
-                // As many as there are numbers, where pods are more.
+                // Cap the count at what fits in 32 bits.
                 let count = max_pods.min(u32::MAX / PER_POD - 1);
                 return Ok(IdRanges {
                     first: PER_POD,
@@ -76,14 +78,14 @@ impl IdRanges {
         })
     }
 
-    /// The first user of a range that nobody has.
+    /// Returns the first UID of an unused range.
     pub fn first_free(&self, taken: &BTreeSet<u32>) -> Option<u32> {
         let all = (0..self.count).map(|index| self.first + index * PER_POD);
         all.into_iter().find(|first| !taken.contains(first))
     }
 }
 
-/// First number and length of the one range that a name has; lines are `name:first:length`.
+/// Returns the start and length of a user's single range. Lines have the format `name:first:length`.
 fn range_of(text: &str, name: &str) -> Result<Option<(u32, u32)>, String> {
     let lines = text.lines().filter_map(|line| line.split_once(':'));
     let mut own = lines.filter(|(owner, _)| *owner == name);

@@ -1,4 +1,4 @@
-//! The addresses of a node's pods.
+//! Node-local IPAM: allocates pod IPs from the node's pod CIDR.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -6,25 +6,22 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 
 use crate::{Address, Cidr};
 
-/// Addresses kept back at the front of the range: the network's own, and the
-/// one the node itself carries on its VXLAN interface.
+/// Addresses reserved at the start of the CIDR: the network address, and the node's own address on its VXLAN interface.
 const RESERVED_FRONT: u32 = 2;
-/// And at its end: the broadcast address.
+/// Addresses reserved at the end of the CIDR: the broadcast address.
 const RESERVED_BACK: u32 = 1;
-/// Of a range of IPv6 no more than these are used: more than a node ever has pods, and they stay short.
+/// Maximum number of addresses used in an IPv6 CIDR. It exceeds any node's pod count and keeps addresses short.
 const MAX_POOL_SIZE: u32 = 1 << 16;
 
-/// Hands out a node's pod addresses. The agent makes it anew at every start
-/// from the pods that exist; nothing else is stored.
+/// Allocates a node's pod IPs. It has no persistent state: the agent rebuilds it from the existing pods at startup.
 ///
-/// Addresses are taken in turn, so a released one comes back only after all
-/// others: a client that still talks to a dead pod meets nobody rather than
-/// a stranger.
+/// Allocation is round-robin, so a released address is reused last. A client that still sends to a deleted pod is then
+/// unlikely to reach an unrelated one.
 #[derive(Debug, Clone)]
 pub struct AddressPool<A = Ipv4Addr> {
     range: Cidr<A>,
     used: BTreeMap<A, String>,
-    /// Offset in the range of the next address to try.
+    /// Offset in the CIDR of the next address to try.
     next: u32,
 }
 
@@ -37,15 +34,15 @@ pub enum PoolError {
 }
 
 impl AddressPool {
-    /// The address the node itself may carry inside the range.
+    /// Returns the address that is reserved for the node in its pod CIDR.
     pub fn node_address<A: Address>(range: Cidr<A>) -> Option<A> {
         range.nth(1)
     }
 }
 
 impl<A: Address> AddressPool<A> {
-    /// A pool over `range` in which `existing` (address, pod uid) are taken.
-    /// Addresses outside the range are remembered but never handed out again.
+    /// Creates a pool for `range` with the `existing` (address, pod UID) pairs already allocated. Addresses outside the
+    /// CIDR are tracked but never allocated again.
     pub fn new(
         range: Cidr<A>,
         existing: impl IntoIterator<Item = (A, String)>,
@@ -56,8 +53,8 @@ impl<A: Address> AddressPool<A> {
             return Err(PoolError::TooSmall { range });
         }
         let used: BTreeMap<A, String> = existing.into_iter().collect();
-        // After the highest one in use: the closest to "in turn" that can be
-        // known without a record of released addresses.
+        // Resume after the highest address in use, which best approximates round-robin without a record of released
+        // addresses.
         let highest = used.keys().rev().find(|address| range.contains(**address));
         let offset = highest.map(|address| address.number() - range.network().number());
         let next = offset.map_or(0, |offset| offset.min(MAX_POOL_SIZE.into()) as u32 + 1);
@@ -68,7 +65,7 @@ impl<A: Address> AddressPool<A> {
         self.range
     }
 
-    /// How many pods the range can hold.
+    /// Returns the number of pod IPs that the pool can allocate.
     pub fn capacity(&self) -> u32 {
         let last = self.range.last().number() - self.range.network().number();
         last.min(u128::from(MAX_POOL_SIZE - 1)) as u32 + 1 - RESERVED_FRONT - RESERVED_BACK
@@ -78,7 +75,7 @@ impl<A: Address> AddressPool<A> {
         self.used.len()
     }
 
-    /// The pod's address: the one it has, or the next free one.
+    /// Returns the pod's existing address, or allocates the next free one.
     pub fn allocate(&mut self, pod_uid: &str) -> Result<A, PoolError> {
         if let Some(address) = self.address_of(pod_uid) {
             return Ok(address);
@@ -101,7 +98,8 @@ impl<A: Address> AddressPool<A> {
         })
     }
 
-    /// The address at the same place of the node's range of IPv6: free as long as the pod's own is.
+    /// Returns the address at the same offset in the node's IPv6 pod CIDR, for dual-stack pods. It is unique because
+    /// the pod's primary address is.
     pub fn paired_ipv6(&self, own: A, range: Cidr<Ipv6Addr>) -> Option<Ipv6Addr> {
         let offset = own.number().checked_sub(self.range.network().number())?;
         range.nth(u32::try_from(offset).ok()?)
@@ -114,7 +112,7 @@ impl<A: Address> AddressPool<A> {
             .map(|(address, _)| *address)
     }
 
-    /// Gives the pod's address back; `None` when it had none.
+    /// Releases and returns the pod's address, or `None` if it had none.
     pub fn release(&mut self, pod_uid: &str) -> Option<A> {
         let address = self.address_of(pod_uid)?;
         self.used.remove(&address);

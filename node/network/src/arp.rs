@@ -1,4 +1,5 @@
-//! ARP for addresses that the kernel of this machine does not have: telling where they are, and answering who asks.
+//! Userspace ARP for L2 announcement of load balancer IPs, which are not assigned to any local interface. Sends
+//! gratuitous ARP and replies to requests.
 
 use std::io;
 use std::net::Ipv4Addr;
@@ -9,11 +10,12 @@ use crate::NetworkError;
 pub type MacAddress = [u8; 6];
 
 const BROADCAST: MacAddress = [0xff; 6];
-/// An Ethernet frame's payload for IPv4: RFC 826.
+/// Size of an ARP packet for IPv4 over Ethernet (RFC 826).
 const PACKET_BYTES: usize = 28;
-/// Ethernet, IPv4, and how long their addresses are.
+/// The fixed ARP header: hardware type Ethernet, protocol type IPv4, and their address lengths.
 const HEADER: [u8; 6] = [0, 1, 8, 0, 6, 4];
-/// In a request nobody reads whom it is for by hardware: there the nodes of a cluster tell each other who they are.
+/// Marker that identifies a cluster node. It is carried in the target hardware address of requests, which other hosts
+/// ignore.
 const MARK: [u8; 4] = [0x02, b'T', b'R', b'I'];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,8 +34,8 @@ pub struct Packet {
 }
 
 impl Packet {
-    /// Tells everybody that `address` is at `hardware`. Some heed requests only and some replies only, so there is one of
-    /// each; the first carries this node's `rank`.
+    /// Returns gratuitous ARP packets that announce `address` at `hardware`. There is one request and one reply,
+    /// because some hosts accept only one kind. The request carries this node's `rank`.
     pub fn announcements(address: Ipv4Addr, hardware: MacAddress, rank: u8) -> [Packet; 2] {
         let reply = Packet {
             operation: Operation::Reply,
@@ -50,8 +52,8 @@ impl Packet {
         [request, reply]
     }
 
-    /// Asks whether anybody has `address`, without saying anything about it oneself (RFC 5227). With a rank, the other
-    /// nodes of the cluster know that they are not meant.
+    /// Returns an ARP probe (RFC 5227), which checks whether `address` is in use without claiming it. A `rank` marks
+    /// the probe so that other cluster nodes ignore it.
     pub fn probe(address: Ipv4Addr, hardware: MacAddress, rank: Option<u8>) -> Packet {
         Packet {
             operation: Operation::Request,
@@ -62,7 +64,7 @@ impl Packet {
         }
     }
 
-    /// The answer to this request: what it asks for is at `hardware`.
+    /// Returns the reply to this request, mapping its target address to `hardware`.
     pub fn reply(&self, hardware: MacAddress) -> Packet {
         Packet {
             operation: Operation::Reply,
@@ -77,17 +79,17 @@ impl Packet {
         self.operation == Operation::Request
     }
 
-    /// Somebody tells where he is himself.
+    /// Returns true for a gratuitous ARP, in which the sender announces its own address.
     pub fn is_announcement(&self) -> bool {
         self.sender == self.target
     }
 
-    /// Somebody wants to know where the target is.
+    /// Returns true for a request to resolve another host's address.
     pub fn is_query(&self) -> bool {
         self.is_request() && !self.is_announcement()
     }
 
-    /// The sender's rank, where it is a node of a cluster and says so.
+    /// Returns the sender's rank if the packet carries the cluster node marker.
     pub fn rank(&self) -> Option<u8> {
         let marked = self.is_request() && self.target_hardware[..4] == MARK;
         marked.then_some(self.target_hardware[4])
@@ -133,7 +135,7 @@ fn mark(rank: u8) -> MacAddress {
     [a, b, c, d, rank, 0]
 }
 
-/// All ARP packets that come in on one link. It never blocks.
+/// A non-blocking packet socket that receives all ARP packets on one interface.
 #[derive(Debug)]
 pub struct ArpSocket {
     socket: OwnedFd,
@@ -141,20 +143,22 @@ pub struct ArpSocket {
 }
 
 impl ArpSocket {
-    /// On a link of the calling thread's network namespace, by its index.
+    /// Opens a socket on the interface with index `link` in the calling thread's network namespace.
     pub fn open(link: u32) -> Result<ArpSocket, NetworkError> {
         let open = || -> io::Result<ArpSocket> {
             let kind = libc::SOCK_DGRAM | libc::SOCK_NONBLOCK | libc::SOCK_CLOEXEC;
-            // Without a protocol it hears nothing until it is bound, so nothing from other links.
-            // SAFETY: a plain system call.
+            // With protocol 0, the socket receives nothing until it is bound, so no packets from other interfaces are
+            // queued.
+            //
+            // SAFETY: plain system call.
             let socket = unsafe { libc::socket(libc::AF_PACKET, kind, 0) };
             if socket < 0 {
                 return Err(io::Error::last_os_error());
             }
-            // SAFETY: the descriptor is new, and nobody else has it.
+            // SAFETY: the descriptor was just created and has no other owner.
             let socket = unsafe { OwnedFd::from_raw_fd(socket) };
             let own = link_address(link, [0; 6]);
-            // SAFETY: the address is as long as is said, and lives through the call.
+            // SAFETY: the address has the stated length and outlives the call.
             let bound = unsafe {
                 libc::bind(
                     socket.as_raw_fd(),
@@ -172,11 +176,11 @@ impl ArpSocket {
         )))
     }
 
-    /// The link's own address, as it is now.
+    /// Returns the interface's current MAC address.
     pub fn hardware(&self) -> io::Result<MacAddress> {
         let mut own = link_address(self.link, [0; 6]);
         let mut length = SOCKADDR_BYTES;
-        // SAFETY: the kernel writes no more than `length` bytes, which is what the address has.
+        // SAFETY: the kernel writes at most `length` bytes, which is the size of the address.
         let named = unsafe {
             libc::getsockname(
                 self.socket.as_raw_fd(),
@@ -191,14 +195,14 @@ impl ArpSocket {
         Ok([a, b, c, d, e, f])
     }
 
-    /// Sends a reply to whom it is for, and everything else to all.
+    /// Sends a packet. Replies are unicast to their target. Requests and announcements are broadcast.
     pub fn send(&self, packet: &Packet) -> io::Result<()> {
         let to = match packet.operation {
             Operation::Reply if !packet.is_announcement() => packet.target_hardware,
             _ => BROADCAST,
         };
         let (bytes, to) = (packet.write(), link_address(self.link, to));
-        // SAFETY: both the bytes and the address are as long as is said, and live through the call.
+        // SAFETY: the buffer and the address have the stated lengths and outlive the call.
         let sent = unsafe {
             libc::sendto(
                 self.socket.as_raw_fd(),
@@ -215,12 +219,12 @@ impl ArpSocket {
         }
     }
 
-    /// The next packet that makes sense; `None` when there is none now.
+    /// Returns the next valid ARP packet, or `None` if none is pending.
     pub fn receive(&self) -> io::Result<Option<Packet>> {
-        // Short frames come with padding.
+        // Leave room for the padding of short Ethernet frames.
         let mut buffer = [0_u8; 64];
         loop {
-            // SAFETY: the kernel writes no more than the buffer has.
+            // SAFETY: the kernel writes at most `buffer.len()` bytes.
             let received = unsafe {
                 libc::recv(
                     self.socket.as_raw_fd(),
@@ -253,7 +257,7 @@ impl AsFd for ArpSocket {
 
 const SOCKADDR_BYTES: libc::socklen_t = size_of::<libc::sockaddr_ll>() as libc::socklen_t;
 
-/// A link, and who is meant on it.
+/// Returns the link-layer socket address for an interface and a MAC address.
 fn link_address(link: u32, hardware: MacAddress) -> libc::sockaddr_ll {
     let [a, b, c, d, e, f] = hardware;
     libc::sockaddr_ll {

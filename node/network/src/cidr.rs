@@ -1,3 +1,5 @@
+//! A CIDR type that is generic over the IP family.
+
 use std::fmt;
 use std::net::Ipv4Addr;
 use std::str::FromStr;
@@ -21,12 +23,12 @@ pub struct CidrError {
 }
 
 impl<A: Address> Cidr<A> {
-    /// `None` when the prefix is longer than an address.
+    /// Returns `None` if the prefix length exceeds the address size.
     pub fn new(address: A, prefix: u8) -> Option<Cidr<A>> {
         (prefix <= A::BITS).then_some(Cidr { address, prefix })
     }
 
-    /// The range of this address alone.
+    /// Returns the CIDR that contains only this address (/32 or /128).
     pub fn single(address: A) -> Cidr<A> {
         Cidr {
             address,
@@ -42,18 +44,18 @@ impl<A: Address> Cidr<A> {
         self.prefix
     }
 
-    /// The bits that differ within the range.
+    /// Returns the mask of the host bits.
     fn host_mask(&self) -> u128 {
         let fixed = u128::BITS - u32::from(A::BITS - self.prefix);
         u128::MAX.checked_shr(fixed).unwrap_or(0)
     }
 
-    /// The first address of the range.
+    /// Returns the network address, which is the first address of the CIDR.
     pub fn network(&self) -> A {
         A::from_number(self.address.number() & !self.host_mask())
     }
 
-    /// The last address of the range.
+    /// Returns the last address of the CIDR.
     pub fn last(&self) -> A {
         A::from_number(self.address.number() | self.host_mask())
     }
@@ -62,13 +64,13 @@ impl<A: Address> Cidr<A> {
         (address.number() ^ self.address.number()) & !self.host_mask() == 0
     }
 
-    /// The address `offset` places after the first, `None` beyond the range.
+    /// Returns the address at `offset` from the network address, or `None` if that is outside the CIDR.
     pub fn nth(&self, offset: u32) -> Option<A> {
         let address = self.network().number().checked_add(offset.into())?;
         (address <= self.last().number()).then(|| A::from_number(address))
     }
 
-    /// The same range without host bits.
+    /// Returns this CIDR with its host bits cleared.
     pub fn subnet(&self) -> Cidr<A> {
         Cidr {
             address: self.network(),

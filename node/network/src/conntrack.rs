@@ -1,5 +1,5 @@
-//! Forgetting tracked UDP flows whose endpoint is gone, over ctnetlink: the
-//! `conntrack` tool is not needed.
+//! Deletes stale UDP conntrack entries whose endpoint was removed, as kube-proxy does. It uses ctnetlink directly, so
+//! the `conntrack` tool is not required.
 
 use std::net::Ipv4Addr;
 
@@ -7,7 +7,7 @@ use crate::netfilter::{Messages, NLM_F_ACK, NLM_F_DUMP, Netfilter};
 use crate::netlink::attributes;
 use crate::{Address, NetworkError};
 
-/// linux/netfilter/nfnetlink_conntrack.h.
+/// Constants from `linux/netfilter/nfnetlink_conntrack.h`.
 const NFNL_SUBSYS_CTNETLINK: u16 = 1;
 const IPCTNL_MSG_CT_GET: u16 = 1;
 const IPCTNL_MSG_CT_DELETE: u16 = 2;
@@ -15,7 +15,8 @@ const CTA_TUPLE_ORIG: u16 = 1;
 const CTA_TUPLE_REPLY: u16 = 2;
 const CTA_TUPLE_IP: u16 = 1;
 const CTA_TUPLE_PROTO: u16 = 2;
-/// `CTA_IP_V4_SRC` and `CTA_IP_V6_SRC`, `CTA_IP_V4_DST` and `CTA_IP_V6_DST`: a tuple has those of its family.
+/// `CTA_IP_V4_SRC` and `CTA_IP_V6_SRC`, then `CTA_IP_V4_DST` and `CTA_IP_V6_DST`. A tuple contains those of its IP
+/// family.
 const CTA_IP_SRC: [u16; 2] = [1, 3];
 const CTA_IP_DST: [u16; 2] = [2, 4];
 const CTA_PROTO_NUM: u16 = 1;
@@ -24,7 +25,7 @@ const CTA_PROTO_DST_PORT: u16 = 3;
 const NESTED: u16 = libc::NLA_F_NESTED as u16;
 const UDP: u8 = 17;
 
-/// A tracked flow: where the client sent to, and who is to answer.
+/// A UDP conntrack entry: the client, the original destination, and the reply source after DNAT.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct UdpFlow<A = Ipv4Addr> {
     pub client: A,
@@ -35,8 +36,8 @@ pub struct UdpFlow<A = Ipv4Addr> {
     pub reply_source_port: u16,
 }
 
-/// Forgets the flows of a family that `stale` picks; returns how many. The next
-/// packet of such a flow meets the rules as they are then.
+/// Deletes the UDP conntrack entries of one IP family for which `stale` returns true, and returns their number. The
+/// next packet of such a flow is evaluated against the current rules.
 pub fn delete_stale_udp<A: Address>(
     stale: impl Fn(&UdpFlow<A>) -> bool,
 ) -> Result<usize, NetworkError> {
@@ -74,7 +75,7 @@ pub fn delete_stale_udp<A: Address>(
         );
         match netfilter.transact(&request, request.sequence) {
             Ok(()) => deleted += 1,
-            // It timed out in between.
+            // The entry expired after it was listed.
             Err(error) if error.raw_os_error() == Some(libc::ENOENT) => {}
             Err(error) => return Err(NetworkError::netlink("delete a conntrack entry")(error)),
         }
@@ -82,8 +83,7 @@ pub fn delete_stale_udp<A: Address>(
     Ok(deleted)
 }
 
-/// The flow, if it is UDP, and the bytes of its original tuple, by which the
-/// kernel finds it again.
+/// Parses a UDP conntrack entry. Also returns the raw original tuple, which identifies the entry for deletion.
 fn read_flow<A: Address>(body: &[u8]) -> Option<(UdpFlow<A>, &[u8])> {
     let (_, original) = attributes(body).find(|(kind, _)| *kind == CTA_TUPLE_ORIG)?;
     let (_, reply) = attributes(body).find(|(kind, _)| *kind == CTA_TUPLE_REPLY)?;

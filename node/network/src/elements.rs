@@ -1,4 +1,4 @@
-//! Elements of nftables' sets and maps to the kernel, as one transaction over netlink.
+//! Updates the elements of nftables sets and maps in a single netlink transaction.
 
 use std::borrow::Cow;
 use std::io;
@@ -6,7 +6,7 @@ use std::io;
 use crate::netfilter::{Messages, NLM_F_ACK, NLM_F_CREATE, Netfilter, attribute, nested, string};
 use crate::{Address, NetworkError};
 
-/// linux/netfilter/nfnetlink.h and nf_tables.h.
+/// Constants from `linux/netfilter/nfnetlink.h` and `nf_tables.h`.
 const NFNL_SUBSYS_NFTABLES: u16 = 10;
 const NFNL_MSG_BATCH_BEGIN: u16 = 0x10;
 const NFNL_MSG_BATCH_END: u16 = 0x11;
@@ -24,18 +24,17 @@ const NFTA_VERDICT_CODE: u16 = 1;
 const NFTA_VERDICT_CHAIN: u16 = 2;
 const NFT_GOTO: i32 = -4;
 
-/// An attribute's length has 16 bits and an element takes at most about 100
-/// bytes.
+/// Elements per message. An attribute's length is 16 bits, and an element takes at most about 100 bytes.
 const ELEMENTS_PER_MESSAGE: usize = 400;
 
-/// More changed elements than this in one go are cheaper as a new table; and
-/// a transaction of about 90 bytes an element stays below 1 MiB.
+/// Maximum number of changed elements per transaction. Beyond it, rebuilding the table is cheaper. At about 90 bytes
+/// per element, a transaction stays below 1 MiB.
 pub(crate) const MAX_BATCH_ELEMENTS: usize = 8192;
 
-/// What an element says of its key.
+/// The data associated with an element's key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Data {
-    /// Of a set: being there is all.
+    /// A set element, which has no data.
     Member,
     Value(Vec<u8>),
     Goto(String),
@@ -44,20 +43,19 @@ pub(crate) enum Data {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Element {
     pub set: Cow<'static, str>,
-    /// See [`register`].
+    /// The concatenated key, with each field padded by [`register`].
     pub key: Vec<u8>,
     pub data: Data,
 }
 
-/// A field of a concatenation: each fills whole 32-bit registers.
+/// Pads a field of a concatenated key to a full 32-bit register.
 pub(crate) fn register(value: &[u8]) -> [u8; 4] {
     let mut register = [0; 4];
     register[..value.len()].copy_from_slice(value);
     register
 }
 
-/// Removes and adds elements of the sets of a family's table; all or nothing.
-/// A key in both is replaced.
+/// Atomically removes and adds set elements in the table of one IP family. A key in both lists is replaced.
 pub(crate) fn change<A: Address>(
     table: &str,
     removed: &[Element],
@@ -107,7 +105,7 @@ pub(crate) fn change<A: Address>(
         .map_err(failed)
 }
 
-/// Neighbours of one set, as many as a message takes; none is empty.
+/// Splits elements into non-empty runs that belong to one set and fit in one message.
 fn parts(elements: &[Element]) -> impl Iterator<Item = &[Element]> {
     let of_one_set = elements.chunk_by(|one, next| one.set == next.set);
     of_one_set.flat_map(|all| all.chunks(ELEMENTS_PER_MESSAGE))

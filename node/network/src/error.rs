@@ -1,17 +1,19 @@
+//! Node networking errors.
+
 use std::io;
 use std::path::PathBuf;
 
-/// What failed, on which object, and why.
+/// The error type of this crate. Each variant identifies the operation, the object and the cause.
 #[derive(Debug, thiserror::Error)]
 pub enum NetworkError {
-    /// The kernel refused a netlink request.
+    /// The kernel rejected a netlink request.
     #[error("cannot {operation}: {source}")]
     Netlink {
         operation: String,
         source: io::Error,
     },
 
-    /// A network namespace could not be made, entered or removed.
+    /// A network namespace could not be created, entered or removed.
     #[error("network namespace {path}: cannot {operation}: {source}", path = path.display())]
     Namespace {
         path: PathBuf,
@@ -19,7 +21,7 @@ pub enum NetworkError {
         source: io::Error,
     },
 
-    /// A kernel setting under /proc/sys could not be written.
+    /// A sysctl under `/proc/sys` could not be written.
     #[error("cannot set {path} to {value:?}: {source}", path = path.display())]
     Sysctl {
         path: PathBuf,
@@ -27,11 +29,11 @@ pub enum NetworkError {
         source: io::Error,
     },
 
-    /// An interface that has to exist does not.
+    /// A required network interface does not exist.
     #[error("no network interface named {name}")]
     NoLink { name: String },
 
-    /// A name that the kernel would refuse.
+    /// An interface name that the kernel would reject.
     #[error("invalid network interface name {name:?}: {why}")]
     BadLinkName { name: String, why: &'static str },
 
@@ -39,11 +41,11 @@ pub enum NetworkError {
     #[error("cannot run nft (package nftables): {source}")]
     NftMissing { source: io::Error },
 
-    /// `nft` refused the rules.
+    /// `nft` rejected the ruleset.
     #[error("nft rejected {what}: {stderr}")]
     Nft { what: &'static str, stderr: String },
 
-    /// An address range too small or otherwise unfit for its use.
+    /// A CIDR is too small or otherwise unsuitable for its purpose.
     #[error("{range} cannot be used as {usage}: {why}")]
     Range {
         range: String,

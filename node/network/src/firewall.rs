@@ -1,5 +1,8 @@
-//! The host's own firewall. Docker, ufw and firewalld drop what is forwarded and is not theirs, and what one table accepts
-//! another still drops: so pods' packets are accepted in those tables, too, as kube-proxy does.
+//! Coexistence with the host firewall.
+//!
+//! Docker, ufw and firewalld drop forwarded traffic that is not theirs, and a packet accepted by one nftables table can
+//! still be dropped by another. Like kube-proxy, this module therefore adds rules that accept pod traffic to those
+//! tables.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::process::Command;
@@ -7,34 +10,34 @@ use std::process::Command;
 use crate::service::nft;
 use crate::{Address, Cidr, NetworkError};
 
-/// What our rules for pods are known by.
+/// The rule comments that identify the rules for pods.
 const POD_RULE_COMMENT: &str = "trireme: pods";
 const IPV6_POD_RULE_COMMENT: &str = "trireme: IPv6 pods";
-/// Tables that see both families.
+/// The nftables family whose tables handle both IPv4 and IPv6.
 const INET_FAMILY: &str = "inet";
 
-/// A chain that drops what nobody in it accepts.
+/// A base chain that drops packets by default.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Chain {
     family: &'static str,
     table: String,
     name: String,
-    /// It sees what comes to this machine, not what passes through.
+    /// True for the `input` hook, false for the `forward` hook.
     input: bool,
 }
 
-/// Lets pods through, and to the cluster's DNS. To be called again now and then: a firewall that starts again has forgotten
-/// it. Answers which chains were told.
+/// Adds rules that accept pod traffic and queries to cluster DNS, and returns the chains that were changed. Call it
+/// periodically, because a firewall restart removes the rules.
 pub fn admit(pods: Cidr, dns: IpAddr) -> Result<Vec<String>, NetworkError> {
     insert_accept_rules(POD_RULE_COMMENT, pods, Address::from_ip(dns))
 }
 
-/// The same for pods' addresses of IPv6.
+/// Adds rules like [`admit`] for the IPv6 pod CIDR.
 pub fn admit_ipv6(pods: Cidr<Ipv6Addr>, dns: IpAddr) -> Result<Vec<String>, NetworkError> {
     insert_accept_rules(IPV6_POD_RULE_COMMENT, pods, Address::from_ip(dns))
 }
 
-/// The same for others than pods, whose rules `comment` names.
+/// Adds rules like [`admit`] for a CIDR that does not belong to pods. `comment` identifies the rules.
 pub fn admit_as(comment: &str, pods: Cidr, dns: Ipv4Addr) -> Result<Vec<String>, NetworkError> {
     insert_accept_rules(comment, pods, Some(dns))
 }
@@ -69,13 +72,13 @@ fn insert_accept_rules<A: Address>(
     Ok(changed)
 }
 
-/// Takes our rules back.
+/// Removes the rules for pods from the host firewall.
 pub fn withdraw() -> Result<(), NetworkError> {
     withdraw_as(POD_RULE_COMMENT)?;
     withdraw_as(IPV6_POD_RULE_COMMENT)
 }
 
-/// Those of [`admit_as`].
+/// Removes the rules that [`admit_as`] added with `comment`.
 pub fn withdraw_as(comment: &str) -> Result<(), NetworkError> {
     for family in [Ipv4Addr::NFT_FAMILY, Ipv6Addr::NFT_FAMILY, INET_FAMILY] {
         for chain in dropping_chains(family, &list(&["chains", family])?) {
@@ -97,11 +100,12 @@ pub fn withdraw_as(comment: &str) -> Result<(), NetworkError> {
 fn list(what: &[&str]) -> Result<String, NetworkError> {
     let output = Command::new("nft").arg("list").args(what).output();
     let output = output.map_err(|source| NetworkError::NftMissing { source })?;
-    // A table may go while it is looked at.
+    // Ignore the exit status, because a table may be deleted while it is being listed.
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Of `nft list chains`: those of others whose policy is to drop, and firewalld's, which reject at their end.
+/// Parses `nft list chains` and returns the third-party chains with a drop policy, plus those of firewalld, which end
+/// with a reject rule.
 fn dropping_chains(family: &'static str, text: &str) -> Vec<Chain> {
     let (mut found, mut table, mut chain) = (Vec::new(), "", "");
     for line in text.lines() {

@@ -1,20 +1,19 @@
-//! Interception: a pod's TCP connections led through the proxy that runs beside it.
+//! Traffic interception: redirects a pod's TCP connections to its mesh proxy.
 //!
-//! The rules live in the pod's own network namespace and end with it. They are Istio's, as its
-//! `istio-iptables` writes them for the mode REDIRECT, in nft's words: the proxy needs no capability
-//! and learns where a connection was going by `SO_ORIGINAL_DST`.
+//! The rules live in the pod's network namespace and are removed with it. They are the nftables equivalent of Istio's
+//! `istio-iptables` in `REDIRECT` mode: the proxy needs no capabilities and gets the original destination from
+//! `SO_ORIGINAL_DST`.
 //!
-//! - Out of the pod: to 15001, unless the proxy itself (user or group 1337) is the sender.
-//! - Into the pod: to 15006. The proxy passes on from 127.0.0.6, which is how its own connections to
-//!   the application are told from those that are still to be intercepted.
-//! - Over loopback: the application calling its own address is left alone, but what the proxy sends to
-//!   the pod's own address goes to 15006, so that an application that calls itself through its service
-//!   meets the same inbound policies as anybody else.
-//! - A pod that has IPv6 gets the same rules for it, with ::6 in the place of 127.0.0.6.
-//! - The node's own probes, recognised by their source [`POD_GATEWAY`], are let through: they ask the
-//!   application, not the proxy.
-//! - The node's proxy, which serves pods without sidecars, is known by the mark of its sockets and not by a user:
-//!   nothing keeps such a pod from running as any.
+//! - Outbound connections go to port 15001, unless they come from the proxy (UID or GID 1337).
+//! - Inbound connections go to port 15006. The proxy connects to the application from 127.0.0.6, which exempts those
+//!   connections from interception.
+//! - On loopback, an application's connections to its own address are not intercepted. The proxy's connections to the
+//!   pod's own address go to port 15006, so an application that calls itself through its Service is subject to the same
+//!   inbound policies as other clients.
+//! - Pods with IPv6 get the same rules, with `::6` in place of 127.0.0.6.
+//! - The node's probes, identified by the source address [`POD_GATEWAY`], bypass the proxy and reach the application.
+//! - The node proxy, which serves pods without sidecars, is identified by its socket mark rather than by UID, because
+//!   such a pod can run as any user.
 
 use std::fmt::Write;
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -28,29 +27,29 @@ use crate::pod::POD_GATEWAY;
 use crate::service::nft;
 use crate::{Address, Cidr, CidrError, NetworkError};
 
-/// The user and group that the proxy runs as.
+/// The UID and GID of the sidecar proxy.
 pub const PROXY_USER: u32 = 1337;
-/// The mark of the sockets that the node's proxy opens in a pod; Istio's.
+/// The socket mark (`SO_MARK`) of connections that the node proxy opens in a pod. Istio uses the same value.
 pub const PROXY_MARK: u32 = 0x539;
-/// Where the proxy takes connections that leave the pod.
+/// The proxy's port for outbound connections.
 pub const OUTBOUND_PORT: u16 = 15001;
-/// Where the proxy takes connections that enter the pod.
+/// The proxy's port for inbound connections.
 pub const INBOUND_PORT: u16 = 15006;
-/// The source of the proxy's own connections to the application.
+/// Source address of the proxy's connections to the application.
 pub const PASS_THROUGH_SOURCE: &str = "127.0.0.6";
-/// The same of IPv6, which loopback has to be given.
+/// IPv6 source address of the proxy's connections to the application. It must be assigned to the loopback interface.
 pub(crate) const PASS_THROUGH_SOURCE_IPV6: Ipv6Addr = Ipv6Addr::new(0, 0, 0, 0, 0, 0, 0, 6);
-/// Ports of the proxy's own, never intercepted: merged statistics, health, metrics.
+/// The proxy's own ports, which are never intercepted: merged metrics, health checks and proxy metrics.
 const PROXY_PORTS: [u16; 3] = [15020, 15021, 15090];
-/// Names are looked up without the proxy.
+/// DNS queries bypass the proxy.
 const DNS_PORT: u16 = 53;
-/// The mark of the node's probe connections, which leave with [`POD_GATEWAY`] as their source.
+/// The packet mark of the node's probe connections, which are SNATed to [`POD_GATEWAY`].
 pub const PROBE_MARK: u32 = 0x8000;
 
 const TABLE: &str = "trireme_mesh";
 const PREFIX: &str = "traffic.sidecar.istio.io/";
 
-/// Destinations, by family.
+/// Destination CIDRs, by IP family.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Ranges {
     pub ipv4: Vec<Cidr>,
@@ -58,7 +57,7 @@ pub struct Ranges {
 }
 
 impl Ranges {
-    /// Takes in a range, or an address that stands for itself. `*` is every address.
+    /// Adds a CIDR or a single address. `*` matches all addresses.
     fn add(&mut self, text: &str) -> Result<(), String> {
         match text {
             "*" => self.add("0.0.0.0/0").and(self.add("::/0")),
@@ -68,43 +67,42 @@ impl Ranges {
     }
 }
 
-/// Which connections of a pod are intercepted.
+/// Selects which of a pod's connections are intercepted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Interception {
-    /// Destinations whose connections are intercepted; `None`: all.
+    /// Destination CIDRs to intercept. `None` means all.
     pub outbound_ranges: Option<Ranges>,
-    /// Destinations that are left alone, whatever the above says.
+    /// Destination CIDRs that are never intercepted. Takes precedence over `outbound_ranges`.
     pub excluded_outbound_ranges: Ranges,
-    /// Destination ports intercepted wherever they lead to (but for the excluded ones).
+    /// Destination ports to intercept regardless of `outbound_ranges`, unless an exclusion applies.
     pub outbound_ports: Vec<u16>,
-    /// Destination ports that are left alone.
+    /// Destination ports that are never intercepted.
     pub excluded_outbound_ports: Vec<u16>,
-    /// Ports of the pod that are intercepted; `None`: all.
+    /// Inbound ports to intercept. `None` means all.
     pub inbound_ports: Option<Vec<u16>>,
-    /// Ports of the pod that are left alone, whatever the above says.
+    /// Inbound ports that are never intercepted. Takes precedence over `inbound_ports`.
     pub excluded_inbound_ports: Vec<u16>,
-    /// Whether the proxy's own connections are those with [`PROXY_MARK`], and not those of [`PROXY_USER`].
+    /// If true, the proxy's own connections are identified by [`PROXY_MARK`] instead of [`PROXY_USER`].
     pub by_mark: bool,
 }
 
-/// An annotation that cannot be followed.
+/// An invalid interception annotation.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("annotation {annotation}: {value:?}: {cause}")]
 pub struct AnnotationError {
-    /// Its whole name.
+    /// The annotation's full name.
     pub annotation: String,
-    /// What it says.
+    /// The annotation's value.
     pub value: String,
-    /// Why that cannot be.
+    /// The reason why the value is invalid.
     pub cause: String,
 }
 
 impl Interception {
-    /// Reads Istio's annotations `traffic.sidecar.istio.io/*`; without any, everything is
-    /// intercepted.
+    /// Parses Istio's `traffic.sidecar.istio.io/*` annotations. Without any, all traffic is intercepted.
     ///
     /// # Errors
-    /// Names the annotation that is not a list of ranges or ports.
+    /// Returns the annotation that is not a valid list of CIDRs or ports.
     pub fn from_annotations<'a>(
         get: impl Fn(&str) -> Option<&'a str>,
     ) -> Result<Interception, AnnotationError> {
@@ -134,11 +132,10 @@ impl Interception {
         })
     }
 
-    /// Puts the rules into a pod's network namespace, in one transaction; rules that are there are
-    /// replaced.
+    /// Installs the rules in a pod's network namespace in one transaction, replacing any existing ones.
     ///
     /// # Errors
-    /// The namespace cannot be entered, or nft refused.
+    /// Fails if the namespace cannot be entered or nft rejects the rules.
     pub fn apply(&self, namespace: &Path) -> Result<(), NetworkError> {
         run_in(namespace, || {
             let mut script = self.script::<Ipv4Addr>(|ranges| &ranges.ipv4);
@@ -153,10 +150,10 @@ impl Interception {
         })?
     }
 
-    /// Takes the rules out of a pod's network namespace, if they are there.
+    /// Removes the rules from a pod's network namespace, if present.
     ///
     /// # Errors
-    /// The namespace cannot be entered, or nft refused.
+    /// Fails if the namespace cannot be entered or nft rejects the change.
     pub fn remove(namespace: &Path) -> Result<(), NetworkError> {
         let mut script = format!("table ip {TABLE}\ndelete table ip {TABLE}\n");
         run_in(namespace, move || {
@@ -170,7 +167,7 @@ impl Interception {
         })?
     }
 
-    /// What the proxy's own connections match, any one of them.
+    /// Returns alternative nft match expressions that identify the proxy's own connections.
     fn proxy_matches(&self) -> Vec<String> {
         if self.by_mark {
             return vec![format!("meta mark {PROXY_MARK:#x}")];
@@ -179,7 +176,7 @@ impl Interception {
         Vec::from(owners.map(|owner| format!("meta {owner} {PROXY_USER}")))
     }
 
-    /// The table of one family, whose destinations `own` picks.
+    /// Returns the nft script for one IP family. `own` selects that family's CIDRs.
     fn script<A: Address>(&self, own: fn(&Ranges) -> &[Cidr<A>]) -> String {
         let mut script = format!(
             "table ip {TABLE}\ndelete table ip {TABLE}\ntable ip {TABLE} {{\n\tchain inbound {{\n\
@@ -232,7 +229,7 @@ impl Interception {
                 set(&self.excluded_outbound_ports)
             ));
         }
-        // One rule a range: a set would refuse ranges that overlap.
+        // Use one rule per CIDR, because a set rejects overlapping ranges.
         for range in own(&self.excluded_outbound_ranges) {
             rule(format!("ip daddr {} return", range.subnet()));
         }
@@ -256,13 +253,13 @@ impl Interception {
     }
 }
 
-/// Whether the pod was given a way out for IPv6.
+/// Returns true if the pod has an IPv6 route through a gateway.
 fn has_ipv6(pod: &mut Netlink) -> Result<bool, NetworkError> {
     let routes = pod.own_routes::<Ipv6Addr>()?;
     Ok(routes.iter().any(|route| route.gateway.is_some()))
 }
 
-/// The items of a comma-separated list; an empty text has none.
+/// Parses a comma-separated list. An empty string yields no items.
 fn list<T>(
     name: &str,
     text: &str,
@@ -298,7 +295,7 @@ fn port(text: &str) -> Result<u16, String> {
     }
 }
 
-/// Ports as an anonymous set, each once.
+/// Formats ports as an anonymous nft set, without duplicates.
 fn set(ports: &[u16]) -> String {
     let ports: std::collections::BTreeSet<u16> = ports.iter().copied().collect();
     let ports: Vec<String> = ports.iter().map(u16::to_string).collect();

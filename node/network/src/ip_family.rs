@@ -1,59 +1,59 @@
-//! What IPv4 and IPv6 have in common, and what the kernel and nft call it.
+//! IP family abstraction for IPv4, IPv6 and dual-stack, including the kernel's and nft's names for each family.
 
 use std::fmt::{Debug, Display};
 use std::hash::Hash;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
-/// An address of one family. What works for both is generic over it, and means IPv4 where nothing is said.
+/// An IP address of one family. Code that supports both families is generic over this trait, with IPv4 as the default.
 pub trait Address:
     Copy + Ord + Hash + Debug + Display + FromStr + Into<IpAddr> + Send + Sync + 'static
 {
-    /// The family's name.
+    /// The family's name: `IPv4` or `IPv6`.
     const NAME: &'static str;
-    /// A range as people write it, for messages.
+    /// An example CIDR, for error messages.
     const EXAMPLE: &'static str;
-    /// How long an address is.
+    /// Address length in bits.
     const BITS: u8;
-    /// The kernel's number of the family (`AF_INET`, `AF_INET6`), which is also nftables'.
+    /// The kernel's address family number (`AF_INET` or `AF_INET6`), which nftables also uses.
     const FAMILY: u8;
-    /// nft's word for the family's tables.
+    /// The nftables table family: `ip` or `ip6`.
     const NFT_FAMILY: &'static str;
 
-    /// The address as a number.
+    /// Returns the address as an integer.
     fn number(self) -> u128;
 
-    /// The address of a number that has no more than [`Address::BITS`].
+    /// Creates an address from an integer of at most [`Address::BITS`] bits.
     fn from_number(number: u128) -> Self;
 
-    /// Appends its bytes in the network's order.
+    /// Appends the address in network byte order.
     fn write(self, bytes: &mut Vec<u8>);
 
-    /// Reads what [`Address::write`] has written.
+    /// Parses the bytes that [`Address::write`] produces.
     fn read(bytes: &[u8]) -> Option<Self>;
 
-    /// The same address, if it is of this family.
+    /// Converts an `IpAddr`. Returns `None` if it belongs to the other family.
     fn from_ip(address: IpAddr) -> Option<Self>;
 
-    /// The address of this family among those of a pod or a node.
+    /// Returns the address of this family from a pod's or node's addresses.
     fn select(addresses: &Addresses) -> Option<Self> {
         addresses.iter().find_map(Self::from_ip)
     }
 
-    /// Rules that are written in IPv4's words, in those of this family.
+    /// Translates nft rules written for IPv4 to this family.
     fn translate_rules(rules: String) -> String;
 }
 
-/// The addresses of a pod or a node: one of each family that it has, in the cluster's order.
+/// The addresses of a pod or node: at most one per IP family, with the cluster's primary family first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Addresses {
     pub first: IpAddr,
-    /// Of the other family.
+    /// The address of the secondary IP family, in a dual-stack cluster.
     pub second: Option<IpAddr>,
 }
 
 impl Addresses {
-    /// The first address among `texts`, and the first of the other family; what is no address is passed over.
+    /// Parses the first address in `texts` and the first one of the other family. Invalid strings are skipped.
     pub fn read<'a>(texts: impl IntoIterator<Item = &'a str>) -> Option<Addresses> {
         let mut all = texts.into_iter().filter_map(|text| text.parse().ok());
         let first: IpAddr = all.next()?;
@@ -118,9 +118,9 @@ impl Address for Ipv4Addr {
     }
 }
 
-/// Words of nft's rules, and of addresses that mean the same in both families: loopback's, a link's own with the
-/// cluster's DNS, the source of a proxy's connections to its application, and the pods' gateway. Spaces keep them
-/// from the ends of mapped addresses that somebody has written into an object.
+/// IPv4-to-IPv6 substitutions for nft rules: keywords, and addresses with the same role in both families (loopback,
+/// link-local plus cluster DNS, the proxy's pass-through source, and the pod gateway). The leading spaces prevent
+/// matches within IPv4-mapped addresses from user-supplied objects.
 const IPV6_SUBSTITUTIONS: [(&str, &str); 11] = [
     ("table ip ", "table ip6 "),
     ("element ip ", "element ip6 "),

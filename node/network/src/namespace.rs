@@ -1,5 +1,5 @@
-//! Network namespaces as bind-mounted files: they live as long as the file is
-//! mounted, whoever else is in them or not.
+//! Network namespaces pinned by bind mounts. A namespace exists as long as its file is mounted, even with no process in
+//! it.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -16,7 +16,7 @@ use nix::sys::statfs::{FsType, statfs};
 
 use crate::NetworkError;
 
-/// `NSFS_MAGIC` of linux/magic.h: the file system of namespace files.
+/// `NSFS_MAGIC` from `linux/magic.h`: the file system type of namespace files.
 const NSFS_MAGIC: FsType = FsType(0x6e73_6673);
 
 fn failed(path: &Path, operation: &'static str) -> impl FnOnce(io::Error) -> NetworkError {
@@ -28,18 +28,18 @@ fn failed(path: &Path, operation: &'static str) -> impl FnOnce(io::Error) -> Net
     }
 }
 
-/// Whether a namespace is mounted at `path`.
+/// Returns true if a namespace is mounted at `path`.
 pub fn exists(path: &Path) -> bool {
     statfs(path).is_ok_and(|found| found.filesystem_type() == NSFS_MAGIC)
 }
 
-/// Whether both are the same namespace.
+/// Returns true if both paths refer to the same namespace.
 pub fn is_same(one: &Path, other: &Path) -> bool {
     let number = |path| fs::metadata(path).map(|found| (found.dev(), found.ino()));
     matches!((number(one), number(other)), (Ok(one), Ok(other)) if one == other)
 }
 
-/// Mounts a namespace that is there already at `path`, too.
+/// Bind-mounts an existing namespace at `path`.
 pub fn bind(namespace: &Path, path: &Path) -> Result<(), NetworkError> {
     create_mount_point(path)?;
     let nothing = None::<&str>;
@@ -52,7 +52,7 @@ fn create_mount_point(path: &Path) -> Result<(), NetworkError> {
     if let Some(parent) = path.parent() {
         fs::create_dir_all(parent).map_err(failed(path, "create the parent directory"))?;
     }
-    // A plain file may be left from a crash between the two steps.
+    // The file may already exist after a crash between creating and mounting it.
     OpenOptions::new()
         .create(true)
         .append(true)
@@ -61,8 +61,8 @@ fn create_mount_point(path: &Path) -> Result<(), NetworkError> {
     Ok(())
 }
 
-/// Makes a new network namespace, with nothing but a loopback interface that
-/// is down, and mounts it at `path`. Fails where one is mounted already.
+/// Creates a network namespace, containing only a loopback interface that is down, and mounts it at `path`. Fails if
+/// one is already mounted there.
 pub fn create(path: &Path) -> Result<(), NetworkError> {
     if exists(path) {
         return Err(failed(path, "create")(io::Error::from(
@@ -70,8 +70,8 @@ pub fn create(path: &Path) -> Result<(), NetworkError> {
         )));
     }
     create_mount_point(path)?;
-    // A thread of its own is moved, so the process stays where it is; the
-    // mount table is shared by all threads.
+    // Unshare on a temporary thread, so that the rest of the process keeps its namespace. All threads share the mount
+    // table.
     let created = thread::scope(|scope| {
         scope
             .spawn(|| -> io::Result<()> {
@@ -94,8 +94,8 @@ pub fn create(path: &Path) -> Result<(), NetworkError> {
     })
 }
 
-/// Unmounts and removes the file; the namespace itself ends with its last
-/// process. Succeeds when there is nothing.
+/// Unmounts and removes the namespace file. The namespace itself is destroyed when its last process exits. Succeeds if
+/// the file does not exist.
 pub fn delete(path: &Path) -> Result<(), NetworkError> {
     while exists(path) {
         umount2(path, MntFlags::MNT_DETACH)
@@ -121,8 +121,8 @@ pub fn open(path: &Path) -> Result<File, NetworkError> {
     File::open(path).map_err(failed(path, "open"))
 }
 
-/// Runs a closure on a thread inside the namespace and returns its result.
-/// Sockets opened there stay in that namespace wherever they are used later.
+/// Runs a closure on a thread inside the namespace and returns its result. Sockets opened there stay in that namespace,
+/// whichever thread uses them later.
 pub fn run_in<T: Send>(path: &Path, work: impl FnOnce() -> T + Send) -> Result<T, NetworkError> {
     let namespace = open(path)?;
     thread::scope(|scope| {
@@ -143,8 +143,8 @@ pub fn spawn_in_netns(command: &mut Command, path: &Path) -> Result<Child, Netwo
     command.spawn().map_err(failed(path, "start a process"))
 }
 
-/// Makes `command` enter the namespace between fork and exec. The namespace
-/// is opened now: one that is replaced at `path` later is not entered.
+/// Configures `command` to enter the namespace between fork and exec. The namespace is opened immediately, so replacing
+/// it at `path` later has no effect.
 pub fn enter_before_exec(command: &mut Command, path: &Path) -> Result<(), NetworkError> {
     let namespace = open(path)?;
     // SAFETY: setns is a plain system call, safe between fork and exec.
@@ -156,10 +156,10 @@ pub fn enter_before_exec(command: &mut Command, path: &Path) -> Result<(), Netwo
     Ok(())
 }
 
-/// Writes a setting below /proc/sys of the calling thread's namespace.
+/// Sets a sysctl in the calling thread's network namespace.
 pub(crate) fn set_sysctl(name: &str, value: &str) -> Result<(), NetworkError> {
     let path = PathBuf::from("/proc/sys").join(name);
-    // Writing what is there already would fail where /proc/sys is read-only.
+    // Skip the write if the value is already set, because `/proc/sys` may be read-only.
     if fs::read_to_string(&path).is_ok_and(|now| now.trim() == value) {
         return Ok(());
     }

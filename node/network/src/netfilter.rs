@@ -1,5 +1,4 @@
-//! Raw nfnetlink: what nft's text takes milliseconds for takes the kernel
-//! microseconds.
+//! Raw nfnetlink client. It applies changes in microseconds, where running `nft` on a script takes milliseconds.
 
 use std::io;
 
@@ -15,10 +14,10 @@ pub(crate) const NLM_F_DUMP: u16 = libc::NLM_F_DUMP as u16;
 
 const NESTED: u16 = libc::NLA_F_NESTED as u16;
 const RECEIVE_BYTES: usize = 64 * 1024;
-/// Room for the largest transaction in one send; see MAX_BATCH_ELEMENTS.
+/// Send buffer size, large enough for the biggest transaction in a single send (see `MAX_BATCH_ELEMENTS`).
 const SEND_BYTES: usize = 2 * 1024 * 1024;
 
-/// Messages under construction.
+/// A buffer of netlink messages under construction.
 #[derive(Debug, Default)]
 pub(crate) struct Messages {
     pub bytes: Vec<u8>,
@@ -26,7 +25,7 @@ pub(crate) struct Messages {
 }
 
 impl Messages {
-    /// One message of an nfnetlink subsystem; `body` appends its attributes.
+    /// Appends a message for an nfnetlink subsystem. `body` appends its attributes.
     pub fn message(
         &mut self,
         kind: u16,
@@ -59,14 +58,14 @@ pub(crate) fn attribute(bytes: &mut Vec<u8>, kind: u16, value: &[u8]) {
     pad(bytes);
 }
 
-/// Appends a string attribute with its terminating zero.
+/// Appends a NUL-terminated string attribute.
 pub(crate) fn string(bytes: &mut Vec<u8>, kind: u16, value: &str) {
     let mut with_zero = value.as_bytes().to_vec();
     with_zero.push(0);
     attribute(bytes, kind, &with_zero);
 }
 
-/// Appends an attribute that holds those `body` appends.
+/// Appends a nested attribute that contains the attributes that `body` appends.
 pub(crate) fn nested(bytes: &mut Vec<u8>, kind: u16, body: impl FnOnce(&mut Vec<u8>)) {
     let start = bytes.len();
     bytes.extend_from_slice(&[0; 2]);
@@ -81,7 +80,7 @@ fn pad(bytes: &mut Vec<u8>) {
     bytes.resize(bytes.len().next_multiple_of(4), 0);
 }
 
-/// A connection to the calling thread's network namespace.
+/// An nfnetlink socket in the network namespace of the thread that opened it.
 pub(crate) struct Netfilter {
     socket: Socket,
 }
@@ -94,8 +93,8 @@ impl Netfilter {
         Ok(Netfilter { socket })
     }
 
-    /// Sends all messages at once and waits for the answer to number `last`,
-    /// which must ask for one. The first refusal is returned.
+    /// Sends all messages at once and waits for the ACK of sequence number `last`, which must have `NLM_F_ACK` set.
+    /// Returns the first error.
     pub fn transact(&mut self, messages: &Messages, last: u32) -> io::Result<()> {
         if messages.bytes.len() > 128 * 1024 {
             nix::sys::socket::setsockopt(
@@ -123,8 +122,7 @@ impl Netfilter {
                 if header.sequence >= last {
                     return first_error.map_or(Ok(()), Err);
                 }
-                // A refusal of the whole batch names its beginning and is all
-                // there will be.
+                // If the whole batch is rejected, the error refers to its first message and no more replies follow.
                 if header.sequence == 1
                     && let Some(error) = first_error
                 {
@@ -134,7 +132,7 @@ impl Netfilter {
         }
     }
 
-    /// Sends one dump request and hands every answer's body to `each`.
+    /// Sends a dump request and passes the body of each reply to `each`.
     pub fn dump(&mut self, messages: &Messages, mut each: impl FnMut(&[u8])) -> io::Result<()> {
         self.socket.send(&messages.bytes, 0)?;
         let mut buffer = Vec::with_capacity(RECEIVE_BYTES);

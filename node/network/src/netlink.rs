@@ -1,5 +1,5 @@
-//! A blocking rtnetlink connection: one request, one answer. Answers are read
-//! as raw attributes, so that a newer kernel's additions cannot break parsing.
+//! Blocking rtnetlink client with one request in flight. Replies are parsed as raw attributes, so that additions in
+//! newer kernels cannot break parsing.
 
 mod reply;
 mod rule;
@@ -36,11 +36,11 @@ use reply::{Reply, read_link, read_route};
 
 pub(crate) use reply::{attributes, split_message};
 
-/// The most the kernel sends in one datagram of a dump is 32 KiB; a single
-/// answer with statistics is about 2 KiB.
+/// Receive buffer size. The kernel sends at most 32 KiB per dump datagram, and a single reply with statistics is about
+/// 2 KiB.
 const RECEIVE_BYTES: usize = 64 * 1024;
 
-/// The routing protocol number that marks our routes: `T`.
+/// The routing protocol number that identifies Trireme's routes (ASCII `T`).
 pub(crate) const ROUTE_PROTOCOL: u8 = 84;
 
 pub(crate) struct Netlink {
@@ -49,7 +49,7 @@ pub(crate) struct Netlink {
     buffer: Vec<u8>,
 }
 
-/// What is read of an interface.
+/// The attributes of a network interface that this crate uses.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Link {
     pub index: u32,
@@ -58,7 +58,7 @@ pub(crate) struct Link {
     pub mtu: u32,
 }
 
-/// A route as asked for or found.
+/// A desired or existing route.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Route<A = Ipv4Addr> {
     pub destination: Cidr<A>,
@@ -66,15 +66,14 @@ pub(crate) struct Route<A = Ipv4Addr> {
     pub link: u32,
 }
 
-/// How a route is added, beyond its [`Route`].
+/// Additional options for adding a [`Route`].
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RouteDetail<A = Ipv4Addr> {
-    /// The source address that the node's own packets take.
+    /// Preferred source address for locally generated packets.
     pub source: Option<A>,
-    /// The gateway is reachable although no subnet of the interface says so.
+    /// Treats the gateway as directly reachable even if it is not in a subnet of the interface.
     pub onlink: bool,
-    /// Not one of the routes that [`Netlink::own_routes`] lists: an
-    /// administrator's, as it were.
+    /// Adds the route as a static route, so that [`Netlink::own_routes`] does not list it.
     pub foreign: bool,
 }
 
@@ -89,7 +88,7 @@ impl<A> Default for RouteDetail<A> {
 }
 
 impl Netlink {
-    /// A connection to the calling thread's network namespace; it stays there.
+    /// Opens a socket in the calling thread's network namespace. It stays bound to that namespace.
     pub fn open() -> Result<Netlink, NetworkError> {
         let open = || -> io::Result<Socket> {
             let mut socket = Socket::new(NETLINK_ROUTE)?;
@@ -206,8 +205,8 @@ impl Netlink {
         }
     }
 
-    /// A veth pair in one request: this end here and up, the other in
-    /// `peer_namespace` (here when `None`) and down.
+    /// Creates a veth pair in one request. `end` is in this namespace and up. `peer` is down and in `peer_namespace`,
+    /// or in this namespace if that is `None`.
     pub fn add_veth(
         &mut self,
         end: &VethEnd<'_>,
@@ -329,7 +328,7 @@ impl Netlink {
         )
     }
 
-    /// Succeeds when the interface is gone already.
+    /// Deletes an interface. Succeeds if it does not exist.
     pub fn delete_link(&mut self, index: u32) -> Result<(), NetworkError> {
         let mut message = LinkMessage::default();
         message.header.index = index;
@@ -345,7 +344,7 @@ impl Netlink {
 
     // Addresses
 
-    /// Succeeds when the interface has the address already.
+    /// Adds an address to an interface. Succeeds if it is already assigned.
     pub fn add_address<A: Address>(
         &mut self,
         index: u32,
@@ -366,11 +365,11 @@ impl Netlink {
                 message.attributes.push(AddressAttribute::Broadcast(last));
             }
             IpAddr::V4(_) => {}
-            // Nobody else has it: it need not wait until that is found out.
+            // The address is known to be unique, so skip duplicate address detection.
             IpAddr::V6(_) => {
                 let flags = AddressAttribute::Flags(AddressFlags::Nodad);
                 message.attributes.push(flags);
-                // IPv6 knows no such scope; what is deprecated is nobody's choice as a source, either.
+                // IPv6 has no host scope. Mark the address as deprecated instead, so that it is not chosen as a source.
                 if scope == AddressScope::Host {
                     let mut lifetimes = CacheInfo::default();
                     lifetimes.ifa_valid = u32::MAX;
@@ -387,7 +386,7 @@ impl Netlink {
         )
     }
 
-    /// Succeeds when the address is gone already.
+    /// Removes an address from an interface. Succeeds if it is not assigned.
     pub fn delete_address<A: Address>(
         &mut self,
         index: u32,
@@ -412,8 +411,8 @@ impl Netlink {
 
     // Neighbours
 
-    /// A permanent neighbour; `flags` `Own` makes it a forwarding entry of a
-    /// VXLAN interface, whose `address` is then the remote end.
+    /// Adds a permanent neighbor entry. With `forwarding`, adds an FDB entry to a VXLAN interface instead, where
+    /// `address` is the remote tunnel endpoint.
     pub fn add_neighbour<A: Address>(
         &mut self,
         index: u32,
@@ -481,7 +480,7 @@ impl Netlink {
         )
     }
 
-    /// Succeeds when the route is gone already.
+    /// Deletes a route. Succeeds if it does not exist.
     pub fn delete_route<A: Address>(&mut self, route: &Route<A>) -> Result<(), NetworkError> {
         self.delete_route_in(RouteHeader::RT_TABLE_MAIN, route)
     }
@@ -501,12 +500,12 @@ impl Netlink {
         )
     }
 
-    /// The routes of the main table that carry our protocol number.
+    /// Returns the routes in the main table that have Trireme's protocol number.
     pub fn own_routes<A: Address>(&mut self) -> Result<Vec<Route<A>>, NetworkError> {
         self.own_routes_in(RouteHeader::RT_TABLE_MAIN)
     }
 
-    /// Returns the routes of `table` that carry our protocol number.
+    /// Returns the routes in `table` that have Trireme's protocol number.
     pub fn own_routes_in<A: Address>(&mut self, table: u8) -> Result<Vec<Route<A>>, NetworkError> {
         let mut message = RouteMessage::default();
         message.header.address_family = AddressFamily::from(A::FAMILY);
@@ -519,7 +518,7 @@ impl Netlink {
             .collect())
     }
 
-    /// The route the kernel would take to `address`; `None` when there is none.
+    /// Returns the route that the kernel would use for `address`, or `None` if it is unreachable.
     pub fn route_to<A: Address>(&mut self, address: A) -> Result<Option<Route<A>>, NetworkError> {
         let mut message = RouteMessage::default();
         message.header.address_family = AddressFamily::from(A::FAMILY);
@@ -614,7 +613,7 @@ fn tolerate(result: Result<(), NetworkError>, codes: &[i32]) -> Result<(), Netwo
     }
 }
 
-/// What the kernel accepts as an interface's name.
+/// Validates a network interface name against the kernel's rules.
 pub(crate) fn check_link_name(name: &str) -> Result<(), NetworkError> {
     let why = if name.is_empty() {
         "it is empty"

@@ -1,9 +1,8 @@
-//! A pod's network: a namespace, and a point-to-point veth pair to the node.
-//! No bridge: the pod has a /32, routes everything to 169.254.1.1, whose
-//! hardware address is the node's end; the node has a /32 route to the pod.
-//! Of IPv6, the pod has a /128 and routes to fe80::1.
-//! Who is at the other end is written down on both sides, so nobody has to ask
-//! for neighbours, and no address waits until it is known to be the only one.
+//! Pod networking: a network namespace connected to the node by a point-to-point veth pair, without a bridge.
+//!
+//! The pod has a /32 address and a default route via 169.254.1.1, which resolves to the MAC address of the node's end.
+//! The node has a /32 route to the pod. For IPv6, the pod has a /128 and routes via `fe80::1`. Both sides have static
+//! neighbor entries, so ARP, NDP and duplicate address detection are unnecessary.
 
 use std::fs;
 use std::io;
@@ -18,56 +17,54 @@ use crate::namespace::{self, run_in, set_sysctl};
 use crate::netlink::{Link, Netlink, Route, RouteDetail, VethEnd};
 use crate::{Address, Addresses, Cidr, NetworkError};
 
-/// The gateway every pod sees; no interface carries it.
+/// The IPv4 default gateway of every pod. It is not assigned to any interface.
 pub const POD_GATEWAY: Ipv4Addr = Ipv4Addr::new(169, 254, 1, 1);
 
-/// And the one for IPv6.
+/// The IPv6 default gateway of every pod.
 pub(crate) const POD_GATEWAY_IPV6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
 
-/// The interface's name inside the pod.
+/// Name of the network interface inside the pod.
 pub const POD_INTERFACE: &str = "eth0";
 
-/// The node's end of every pair: a fixed address, so the pod's static
-/// neighbour never goes stale. Point-to-point links cannot clash.
+/// MAC address of the node's end of every veth pair. It is fixed so that the pod's static neighbor entry never goes
+/// stale, and cannot conflict on point-to-point links.
 const NODE_MAC: [u8; 6] = [0xee; 6];
 
-/// Names of the node's ends: this and twelve digits.
+/// Prefix of the node-side veth names, which is followed by twelve hex digits.
 pub(crate) const LINK_PREFIX: &str = "tp";
 
-/// Marks the node's end of a finished pod network, in the interface's alias:
-/// this, the pod's uid, and its addresses.
+/// Prefix of the interface alias that marks a pod network as complete. The pod's UID and addresses follow it.
 const ALIAS_PREFIX: &str = "trireme-pod";
 
 #[derive(Debug, Clone)]
 pub struct PodNetworkConfig {
-    /// Where the namespaces are mounted, one file a pod, named by its uid.
+    /// Directory of the pods' namespace files, each named by pod UID.
     pub directory: PathBuf,
-    /// The node's address of IPv4: the source of its own packets to pods. Unspecified, the kernel chooses one.
+    /// The node's IPv4 address, used as the source of its packets to pods. If it is `0.0.0.0`, the kernel chooses one.
     pub node_ip: Ipv4Addr,
-    /// The largest packet; `None` takes that of the interface which has the
-    /// default route, or 1500.
+    /// MTU of pod interfaces. Defaults to the MTU of the default route's interface, or 1500.
     pub mtu: Option<u32>,
 }
 
-/// Makes and removes pod networks in the current network namespace.
+/// Creates and removes pod networks in the current network namespace.
 #[derive(Debug, Clone)]
 pub struct PodNetwork {
     config: PodNetworkConfig,
     mtu: u32,
 }
 
-/// A pod network found on this node.
+/// An existing pod network on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PodAttachment {
     pub pod_uid: String,
     pub netns: PathBuf,
-    /// `None` when it was left half made: `setup` makes it again, `teardown`
+    /// The pod's addresses, or `None` if the network is incomplete. In that case `setup` recreates it and `teardown`
     /// removes it.
     pub address: Option<Addresses>,
 }
 
 impl PodNetwork {
-    /// Turns on forwarding and relaxes source checks as far as pods need.
+    /// Enables IP forwarding and relaxes reverse-path filtering as far as pods require.
     pub fn new(config: PodNetworkConfig) -> Result<PodNetwork, NetworkError> {
         fs::create_dir_all(&config.directory).map_err(|source| NetworkError::Namespace {
             path: config.directory.clone(),
@@ -75,8 +72,8 @@ impl PodNetwork {
             source,
         })?;
         set_sysctl("net/ipv4/ip_forward", "1")?;
-        // Strict source checks (1) drop what comes back over another path
-        // than it would leave by, as VXLAN and multi-homed nodes do.
+        // Strict reverse-path filtering (1) drops asymmetrically routed packets, which occur with VXLAN and on
+        // multi-homed nodes.
         if fs::read_to_string("/proc/sys/net/ipv4/conf/all/rp_filter")
             .is_ok_and(|value| value.trim() == "1")
         {
@@ -89,15 +86,15 @@ impl PodNetwork {
         Ok(PodNetwork { config, mtu })
     }
 
-    /// Turns on forwarding of IPv6, for pods that have addresses of it.
+    /// Enables IPv6 forwarding, for pods with IPv6 addresses.
     pub fn forward_ipv6() -> Result<(), NetworkError> {
         const FORWARDING: &str = "net/ipv6/conf/all/forwarding";
         let read = |name: &str| fs::read_to_string(Path::new("/proc/sys").join(name));
         if read(FORWARDING).is_ok_and(|value| value.trim() == "1") {
             return Ok(());
         }
-        // Who forwards no longer listens to routers, unless he is told to: the machine would lose the way out that it has
-        // from them.
+        // With IPv6 forwarding enabled, the kernel ignores router advertisements unless `accept_ra` is 2. Set it first,
+        // or the host loses its default route.
         for interface in fs::read_dir("/proc/sys/net/ipv6/conf")
             .into_iter()
             .flatten()
@@ -115,14 +112,13 @@ impl PodNetwork {
         set_sysctl(FORWARDING, "1")
     }
 
-    /// Where the pod's namespace is or would be mounted.
+    /// Returns the path of the pod's network namespace file, whether or not it exists.
     pub fn path(&self, pod_uid: &str) -> PathBuf {
         self.config.directory.join(pod_uid)
     }
 
-    /// Makes the pod's network and returns the path of its namespace. Returns
-    /// at once when it is there already with that address; whatever else is
-    /// found of the pod is removed first.
+    /// Creates the pod's network and returns its namespace path. Does nothing if it already exists with the same
+    /// addresses. Any other leftovers of the pod are removed first.
     pub fn setup(
         &self,
         pod_uid: &str,
@@ -131,7 +127,8 @@ impl PodNetwork {
         self.setup_in(pod_uid, addresses, None)
     }
 
-    /// The same in a namespace that somebody else has made and keeps, where one is `lent`.
+    /// Sets up the pod's network like `setup`. If `external` is set, uses that existing namespace, which the caller
+    /// owns, instead of creating one.
     pub fn setup_in(
         &self,
         pod_uid: &str,
@@ -183,7 +180,7 @@ impl PodNetwork {
         let number = addresses.ipv4().map(Address::number);
         let number = number.or(addresses.ipv6().map(Address::number));
         let [.., a, b, c, d] = number.unwrap_or_default().to_be_bytes();
-        // Locally administered, and different for every pod address of a node.
+        // A locally administered MAC address, unique for each pod IP on the node.
         let pod_mac = [0x02, 0x54, a, b, c, d];
         let file = namespace::open(path)?;
         node.add_veth(
@@ -213,12 +210,12 @@ impl PodNetwork {
                 }
                 if let Some(ip) = addresses.ipv6() {
                     set_sysctl(&format!("net/ipv6/conf/{name}/disable_ipv6"), "0")?;
-                    // A pod is no router, whatever it says.
+                    // Ignore router advertisements from the pod.
                     set_sysctl(&format!("net/ipv6/conf/{name}/accept_ra"), "0")?;
                     node.add_neighbour(link.index, ip, pod_mac, false)?;
                     node.add_route(&host_route(ip, link.index), RouteDetail::default())?;
                 }
-                // Last: the alias says that everything above is done.
+                // Set the alias last, because it marks the setup as complete.
                 node.set_alias(link.index, &alias(pod_uid, addresses))
             });
         configured.inspect_err(|_| {
@@ -226,8 +223,7 @@ impl PodNetwork {
         })
     }
 
-    /// Removes the pod's network, whole or half made; succeeds when there is
-    /// none.
+    /// Removes the pod's network, even if it is incomplete. Succeeds if it does not exist.
     pub fn teardown(&self, pod_uid: &str) -> Result<(), NetworkError> {
         let path = self.checked_path(pod_uid)?;
         let mut node = Netlink::open()?;
@@ -236,13 +232,12 @@ impl PodNetwork {
                 node.delete_link(link.index)?;
             }
         }
-        // A pair without its alias (a crash before the last step) goes with
-        // the namespace: no process is in it yet.
+        // A veth pair without an alias (after a crash before the last step) is destroyed with the namespace, which has
+        // no processes yet.
         namespace::delete(&path)
     }
 
-    /// Every pod network on this node, finished or not, for adoption after a
-    /// restart of the agent.
+    /// Returns every pod network on this node, including incomplete ones, for adoption after an agent restart.
     pub fn list(&self) -> Result<Vec<PodAttachment>, NetworkError> {
         let links = Netlink::open()?.links()?;
         let mut found = std::collections::BTreeMap::new();
@@ -259,8 +254,8 @@ impl PodNetwork {
         }
         for link in &links {
             if let Some((uid, address)) = read_alias(link) {
-                // Without its namespace (after a reboot of a container host,
-                // say) a pair is half made, whatever its alias says.
+                // A veth pair whose namespace file is missing, for example after a containerized node restarts, is
+                // incomplete despite its alias.
                 let usable = namespace::exists(&self.path(uid));
                 found.insert(uid.to_owned(), usable.then_some(address));
             }
@@ -292,7 +287,7 @@ impl PodNetwork {
     }
 }
 
-/// A try that was interrupted may have left it in a namespace that outlives its network.
+/// Removes `eth0`, which an interrupted setup may have left in an externally owned namespace.
 fn remove_interface() -> Result<(), NetworkError> {
     let mut pod = Netlink::open()?;
     match pod.find_link(POD_INTERFACE)? {
@@ -311,7 +306,7 @@ fn configure_pod(addresses: &Addresses) -> Result<(), NetworkError> {
     }
     if let Some(ip) = addresses.ipv6() {
         set_sysctl(&format!("net/ipv6/conf/{POD_INTERFACE}/disable_ipv6"), "0")?;
-        // The address that the kernel adds for the link itself is to be there at once, too.
+        // Disable duplicate address detection, so that the link-local address is usable immediately too.
         set_sysctl(&format!("net/ipv6/conf/{POD_INTERFACE}/accept_dad"), "0")?;
         pod.add_address(link.index, Cidr::single(ip), AddressScope::Universe)?;
     }
@@ -323,13 +318,13 @@ fn configure_pod(addresses: &Addresses) -> Result<(), NetworkError> {
     if addresses.ipv6().is_some() {
         add_default_route(&mut pod, link.index, POD_GATEWAY_IPV6)?;
     }
-    // A container without capabilities may listen on port 80 and ping, as
-    // under other runtimes: the namespace is the pod's alone.
+    // As in other runtimes, allow unprivileged containers to bind low ports and use ping. This only affects the pod's
+    // own namespace.
     set_sysctl("net/ipv4/ip_unprivileged_port_start", "0")?;
     set_sysctl("net/ipv4/ping_group_range", "0\t2147483647")
 }
 
-/// The route to one address at the other end of a link.
+/// Returns a host route to `address` over `link`.
 fn host_route<A: Address>(address: A, link: u32) -> Route<A> {
     Route {
         destination: Cidr::single(address),
@@ -338,7 +333,7 @@ fn host_route<A: Address>(address: A, link: u32) -> Route<A> {
     }
 }
 
-/// Sends all that a pod has no other route for to its node.
+/// Adds the pod's default route via `gateway`, with a static neighbor entry for it.
 fn add_default_route<A: Address>(
     pod: &mut Netlink,
     link: u32,
@@ -370,28 +365,27 @@ fn read_alias(link: &Link) -> Option<(&str, Addresses)> {
     Some((words.next()?, Addresses::read(words)?))
 }
 
-/// A name not used lately: the kernel keeps a deleted veth's name for some
-/// 30 ms, so names of the pod's uid would clash when one is made again.
+/// Returns a new interface name. The kernel keeps a deleted veth's name for about 30 ms, so a name derived from the pod
+/// UID would conflict when its network is recreated.
 fn fresh_link_name() -> String {
     static COUNT: AtomicU32 = AtomicU32::new(0);
     let count = COUNT.fetch_add(1, Ordering::Relaxed);
     let now_ms = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .map_or(0, |now| now.as_millis() as u64);
-    // 32 bits of milliseconds repeat after 50 days, the count after 65,536
-    // pods of one agent.
+    // The 32-bit millisecond timestamp wraps after 50 days, and the counter after 65,536 pods in one agent process.
     format!("{LINK_PREFIX}{:08x}{:04x}", now_ms as u32, count as u16)
 }
 
-/// The largest packet of the interface that has the default route.
+/// Returns the MTU of the interface that has the default route.
 pub(crate) fn uplink_mtu() -> Result<Option<u32>, NetworkError> {
     let mut netlink = Netlink::open()?;
-    // Any address that is surely elsewhere: these are documentation's.
+    // Look up documentation addresses, which are certain to be remote.
     let link = match netlink.route_to(Ipv4Addr::new(198, 51, 100, 1))? {
         Some(route) => route.link,
         None => match netlink.route_to(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)) {
             Ok(Some(route)) => route.link,
-            // A kernel without IPv6 refuses the question.
+            // The lookup fails on a kernel without IPv6.
             Ok(None) | Err(_) => return Ok(None),
         },
     };

@@ -21,7 +21,7 @@ pub(crate) const MARK: u32 = 0x2000;
 /// The routing table with a host route to each VXLAN peer.
 const TABLE: u8 = 84;
 
-/// Makes `routes` the content of the table, and adds or removes the rule that selects it.
+/// Sets the table's contents to `routes`, and adds or removes the rule that selects it.
 pub(crate) fn sync<A: Address>(
     netlink: &mut Netlink,
     pod_cidr: Cidr<A>,

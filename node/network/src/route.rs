@@ -1,6 +1,6 @@
-//! Routes to the pods of other nodes: through the node itself where it is a
-//! neighbour, through VXLAN where a router lies between, or where they have
-//! a family that their nodes have not. VXLAN runs between the nodes' first addresses.
+//! Routes to the pod CIDRs of other nodes. A peer on the same L2 segment is used directly as the gateway. VXLAN is used
+//! if a router lies in between, or if the pods have an IP family that their nodes lack. The tunnel runs between the
+//! nodes' primary addresses.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -12,61 +12,60 @@ use crate::netlink::{Netlink, Route, RouteDetail};
 use crate::pod::uplink_mtu;
 use crate::{Address, AddressPool, Addresses, Cidr, NetworkError, return_path};
 
-/// The one VXLAN interface of a node.
+/// Name of the node's single VXLAN interface.
 pub const VXLAN_INTERFACE: &str = "trireme-vxlan";
-/// Its network identifier; every node of a cluster uses the same.
+/// The VXLAN network identifier (VNI), which is the same on every node.
 const VXLAN_ID: u32 = 84;
-/// The UDP port that Linux used before IANA's 4789; a cloud's own VXLAN is
-/// less likely there.
+/// The VXLAN UDP port. Linux's pre-IANA default is less likely than 4789 to conflict with a cloud's own VXLAN.
 const VXLAN_PORT: u16 = 8472;
-/// Outer Ethernet, IPv4, UDP and VXLAN headers.
+/// VXLAN overhead over IPv4: the Ethernet, IPv4, UDP and VXLAN headers.
 const VXLAN_OVERHEAD_BYTES: u32 = 50;
-/// The same with IPv6's.
+/// VXLAN overhead over IPv6: the Ethernet, IPv6, UDP and VXLAN headers.
 const VXLAN_OVERHEAD_IPV6_BYTES: u32 = 70;
 
-/// Another node.
+/// Another node of the cluster and its pod CIDRs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerRoute {
     pub node: String,
-    /// Its own. To pods of a family that it has no address of, VXLAN leads.
+    /// The peer node's addresses. Pods of an IP family in which it has no address are reached through VXLAN.
     pub addresses: Addresses,
-    /// Its pods' ranges.
+    /// The peer's pod CIDR in each IP family.
     pub ipv4: Option<Cidr>,
     pub ipv6: Option<Cidr<Ipv6Addr>>,
 }
 
-/// What [`NodeRoutes::sync`] did.
+/// The changes made by [`NodeRoutes::sync`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RouteReport {
     pub added: usize,
     pub removed: usize,
-    /// Peers without a route now, and why; the others are served all the same.
+    /// The peers that could not be routed, each with the reason. Other peers are unaffected.
     pub failed: Vec<(String, String)>,
 }
 
 #[derive(Debug, Clone)]
 pub struct NodeRoutes {
-    /// This end of VXLAN.
+    /// The local VXLAN tunnel endpoint.
     node_ip: IpAddr,
     ipv4: Option<FamilyConfig<Ipv4Addr>>,
     ipv6: Option<FamilyConfig<Ipv6Addr>>,
 }
 
-/// This node's side of one family.
+/// This node's configuration for one IP family.
 #[derive(Debug, Clone, Copy)]
 struct FamilyConfig<A> {
     pod_cidr: Cidr<A>,
     service_cidr: Cidr<A>,
-    /// Where its packets come from, to services and to pods on a shared link.
+    /// Source address of the node's packets to Services and to pods on the same L2 segment.
     source: A,
 }
 
-/// Another node's pods of one family.
+/// A peer node's pod CIDR and addresses for one IP family.
 struct Peer<'a, A> {
     node: &'a str,
-    /// The other end of VXLAN.
+    /// The remote VXLAN tunnel endpoint.
     internal_ip: IpAddr,
-    /// Its own address of the family.
+    /// The peer's address in this IP family, if it has one.
     neighbour: Option<A>,
     pod_cidr: Cidr<A>,
 }
@@ -93,7 +92,7 @@ impl PeerRoute {
 }
 
 impl NodeRoutes {
-    /// For the node with this first address; no family has routes yet.
+    /// Creates the route manager for a node with the primary address `node_ip`. No IP family is enabled yet.
     pub fn new(node_ip: impl Into<IpAddr>) -> NodeRoutes {
         NodeRoutes {
             node_ip: node_ip.into(),
@@ -102,15 +101,15 @@ impl NodeRoutes {
         }
     }
 
-    /// The same with routes for IPv4; `pod_cidr` is this node's own range. A node whose first address is of IPv6 takes
-    /// the first of the range for itself.
+    /// Enables IPv4 routes. `pod_cidr` is this node's pod CIDR. An IPv6-primary node uses the first address of that
+    /// CIDR as its IPv4 source.
     pub fn with_ipv4(mut self, pod_cidr: Cidr, service_cidr: Cidr) -> NodeRoutes {
         let source = Ipv4Addr::from_ip(self.node_ip).or(AddressPool::node_address(pod_cidr));
         self.ipv4 = source.map(|source| FamilyConfig::new(pod_cidr, service_cidr, source));
         self
     }
 
-    /// The same with routes for IPv6. The node takes the first address of its range for itself.
+    /// Enables IPv6 routes. The node uses the first address of its pod CIDR as its source.
     pub fn with_ipv6(
         mut self,
         pod_cidr: Cidr<Ipv6Addr>,
@@ -121,14 +120,15 @@ impl NodeRoutes {
         self
     }
 
-    /// Makes the routes be exactly those of `peers`, and the one that lets the
-    /// node's own processes address services even without a default route.
+    /// Reconciles the routes with `peers`. Also adds a route for the Service CIDR, so that host processes can reach
+    /// Services without a default route.
     pub fn sync(&self, peers: &[PeerRoute]) -> Result<RouteReport, NetworkError> {
         let mut netlink = Netlink::open()?;
         let mut report = RouteReport::default();
         let mut vxlan_used = false;
         if let Some(local) = &self.ipv6 {
-            // It has the node's addresses, whether or not it leads to anybody.
+            // With IPv6, the VXLAN interface carries the node's source address, so it is needed even if no peer uses
+            // it.
             vxlan_used = true;
             let link = self.vxlan(&mut netlink, uplink_mtu()?.unwrap_or(1500))?;
             set_sysctl(
@@ -151,7 +151,7 @@ impl NodeRoutes {
         Ok(report)
     }
 
-    /// The routes of one family. Answers whether VXLAN has a part in them.
+    /// Reconciles the routes of one IP family. Returns true if any of them uses VXLAN.
     fn sync_family<'a, A: Address>(
         &self,
         netlink: &mut Netlink,
@@ -161,8 +161,8 @@ impl NodeRoutes {
     ) -> Result<bool, NetworkError> {
         let loopback = netlink.link("lo")?;
         let mut desired: BTreeMap<Cidr<A>, (Route<A>, RouteDetail<A>)> = BTreeMap::new();
-        // Never followed: the rules for the node's output replace the
-        // address first. It only has to exist, and to choose the source.
+        // Packets never take this route, because the output rules DNAT them first. It only makes the route lookup
+        // succeed and selects the source address.
         desired.insert(
             local.service_cidr,
             (
@@ -196,7 +196,7 @@ impl NodeRoutes {
                     .push((peer.node.to_owned(), error.to_string())),
             }
         }
-        // Pods' own routes, to one address each, are PodNetwork's.
+        // Host routes to local pods are managed by `PodNetwork`.
         let present: Vec<Route<A>> = netlink
             .own_routes()?
             .into_iter()
@@ -224,7 +224,7 @@ impl NodeRoutes {
         Ok(vxlan_used)
     }
 
-    /// Removes every route of ours and the VXLAN interface.
+    /// Removes all of Trireme's routes and the VXLAN interface.
     pub fn clear() -> Result<(), NetworkError> {
         let mut netlink = Netlink::open()?;
         return_path::clear::<Ipv4Addr>(&mut netlink)?;
@@ -288,8 +288,8 @@ impl NodeRoutes {
         };
         let uplink_mtu = netlink.link_by_index(uplink)?.map_or(1500, |link| link.mtu);
         let link = self.vxlan(netlink, uplink_mtu)?;
-        // The peer's own address inside its range; permanent entries instead
-        // of learning and ARP, so nothing has to be flooded.
+        // The gateway is the peer's reserved address in its pod CIDR. Permanent FDB and neighbor entries replace
+        // learning and ARP, so nothing is flooded.
         let inner =
             AddressPool::node_address(destination).ok_or_else(|| invalid("it is too small"))?;
         let mac = vxlan_mac(peer.internal_ip);
@@ -331,8 +331,8 @@ impl NodeRoutes {
             mtu,
         )?;
         let link = netlink.link(VXLAN_INTERFACE)?;
-        // The source of the node's own packets to far pods: their answers
-        // then come back through VXLAN too.
+        // This address is the source of the node's packets to remote pods, so that their replies also return through
+        // VXLAN.
         if let Some(local) = self
             .ipv4
             .and_then(|local| AddressPool::node_address(local.pod_cidr))
@@ -343,14 +343,15 @@ impl NodeRoutes {
     }
 }
 
-/// Derived from the node's address, so that peers need not be told.
+/// Derives the VXLAN MAC address from the node's IP, so that peers can compute it without coordination.
 fn vxlan_mac(node_ip: IpAddr) -> [u8; 6] {
     match node_ip {
         IpAddr::V4(address) => {
             let [a, b, c, d] = address.octets();
             [0x02, 0x56, a, b, c, d]
         }
-        // It does not fit: 40 bits of its FNV-1a, which two of 5,000 nodes share in one cluster of 100,000.
+        // An IPv6 address does not fit, so use 40 bits of its FNV-1a hash. With 5,000 nodes, about one cluster in
+        // 100,000 has a collision.
         IpAddr::V6(address) => {
             let step = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
             let hash = address

@@ -1,4 +1,4 @@
-//! Who shares a link with this machine: only there an address can be announced.
+//! L2 segment lookup. An address can only be announced with ARP on an interface where it is directly reachable.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -6,8 +6,8 @@ use std::net::Ipv4Addr;
 use crate::NetworkError;
 use crate::netlink::Netlink;
 
-/// By address, the index of the link on which it is a neighbour. Left out are those behind a router, and this machine's
-/// own.
+/// Maps each address to the index of the interface on which it is directly reachable. Addresses behind a router and the
+/// host's own are omitted.
 pub fn links_to(
     addresses: impl IntoIterator<Item = Ipv4Addr>,
 ) -> Result<BTreeMap<Ipv4Addr, u32>, NetworkError> {
@@ -25,7 +25,7 @@ pub fn links_to(
     Ok(links)
 }
 
-/// The indices of the links of these names; those that the machine has not are left out.
+/// Maps interface names to their indexes, omitting those that do not exist.
 pub fn links_named(
     names: impl IntoIterator<Item = String>,
 ) -> Result<BTreeMap<String, u32>, NetworkError> {

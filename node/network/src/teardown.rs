@@ -1,4 +1,4 @@
-//! A node that leaves: nothing of its pods' networks stays on the machine.
+//! Node teardown: removes all pod networking state from the host.
 
 use std::net::Ipv4Addr;
 use std::path::Path;
@@ -7,8 +7,8 @@ use crate::{
     NetworkError, NodeRoutes, PodNetwork, PodNetworkConfig, PolicyRules, ServiceRules, firewall,
 };
 
-/// Removes all that this crate made in the current network namespace for the node whose pods' namespaces lie in
-/// `directory`. Their processes have ended.
+/// Removes everything that this crate created in the current network namespace. `directory` contains the node's pod
+/// network namespaces. The pods' processes must have exited.
 pub fn clear(directory: &Path) -> Result<(), NetworkError> {
     let pods = PodNetwork::new(PodNetworkConfig {
         directory: directory.to_owned(),

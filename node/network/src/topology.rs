@@ -1,5 +1,5 @@
-//! Networks of several nodes on one machine, for `trireme up` and the tests:
-//! a bridge in the current namespace, and a namespace a node behind it.
+//! Virtual networks for running several nodes on one host, used by `trireme up` and the tests: a bridge in the current
+//! namespace, with one network namespace per node attached to it.
 
 use std::net::Ipv4Addr;
 use std::path::Path;
@@ -11,8 +11,7 @@ use crate::netlink::{Netlink, Route, RouteDetail, VethEnd, check_link_name};
 use crate::service::nft;
 use crate::{Address, Cidr, NetworkError, PodNetwork};
 
-/// Makes a network namespace mounted at `path`, with its loopback up. Fails
-/// where one is mounted already.
+/// Creates a network namespace at `path` and brings up its loopback interface. Fails if one is already mounted there.
 pub fn create_namespace(path: &Path) -> Result<(), NetworkError> {
     namespace::create(path)?;
     let up = || {
@@ -25,14 +24,12 @@ pub fn create_namespace(path: &Path) -> Result<(), NetworkError> {
     })
 }
 
-/// Unmounts and removes it; succeeds when there is none. Interfaces inside
-/// vanish with it, and their peers here.
+/// Removes a network namespace, with its interfaces and their veth peers. Succeeds if it does not exist.
 pub fn delete_namespace(path: &Path) -> Result<(), NetworkError> {
     namespace::delete(path)
 }
 
-/// Makes a bridge that is up and has `cidr`'s address (host bits kept, e.g.
-/// `10.99.0.1/24`).
+/// Creates a bridge, brings it up and assigns it the address in `cidr`, such as `10.99.0.1/24`.
 pub fn create_bridge<A: Address>(name: &str, cidr: Cidr<A>) -> Result<(), NetworkError> {
     check_link_name(name)?;
     let mut netlink = Netlink::open()?;
@@ -42,9 +39,8 @@ pub fn create_bridge<A: Address>(name: &str, cidr: Cidr<A>) -> Result<(), Networ
     })
 }
 
-/// Connects a namespace to the bridge: a veth pair whose end
-/// `host_if_name` hangs on the bridge and whose end `inside_name` is in the
-/// namespace, up, with `cidr`'s address and, when given, a default route.
+/// Connects a namespace to the bridge with a veth pair. `host_if_name` is attached to the bridge. `inside_name` is in
+/// the namespace, is up, and has the address in `cidr` and a default route via `gateway`, if set.
 pub fn connect<A: Address>(
     bridge: &str,
     netns_path: &Path,
@@ -82,7 +78,8 @@ pub fn connect<A: Address>(
     })
 }
 
-/// Gives an interface of the current namespace `cidr`'s address and, when given, a default route, and sets it up.
+/// Assigns the address in `cidr` to an interface in the current namespace and brings it up. Adds a default route via
+/// `gateway`, if set.
 pub fn add_address<A: Address>(
     name: &str,
     cidr: Cidr<A>,
@@ -92,7 +89,7 @@ pub fn add_address<A: Address>(
     let link = netlink.link(name)?;
     if A::FAMILY != Ipv4Addr::FAMILY {
         set_sysctl(&format!("net/ipv6/conf/{name}/disable_ipv6"), "0")?;
-        // Nothing is forwarded over it before the link's own address is ready.
+        // Disable duplicate address detection, because nothing is forwarded until the link-local address is ready.
         set_sysctl(&format!("net/ipv6/conf/{name}/accept_dad"), "0")?;
     }
     netlink.add_address(link.index, cidr, AddressScope::Universe)?;
@@ -105,8 +102,7 @@ pub fn add_address<A: Address>(
         gateway,
         link: link.index,
     };
-    // The node behind it keeps its own routes and removes its own
-    // ones only: this one is not.
+    // Add it as a static route, so that the node's agent does not treat it as its own and remove it.
     let detail = RouteDetail {
         foreign: true,
         ..RouteDetail::default()
@@ -114,7 +110,7 @@ pub fn add_address<A: Address>(
     netlink.add_route(&route, detail)
 }
 
-/// The setting by which a machine passes packets of a family on.
+/// Returns the name of the IP forwarding sysctl for an IP family.
 fn forwarding<A: Address>() -> &'static str {
     match A::FAMILY == Ipv4Addr::FAMILY {
         true => "net/ipv4/ip_forward",
@@ -122,13 +118,12 @@ fn forwarding<A: Address>() -> &'static str {
     }
 }
 
-/// Whether the current namespace has an interface of that name.
+/// Returns true if the current namespace has an interface with this name.
 pub fn link_exists(name: &str) -> Result<bool, NetworkError> {
     Ok(Netlink::open()?.find_link(name)?.is_some())
 }
 
-/// Deletes an interface of the current namespace (a veth's other end goes
-/// with it); succeeds when there is none.
+/// Deletes an interface of the current namespace, including a veth's peer. Succeeds if it does not exist.
 pub fn delete_link(name: &str) -> Result<(), NetworkError> {
     let mut netlink = Netlink::open()?;
     match netlink.find_link(name)? {
@@ -137,9 +132,8 @@ pub fn delete_link(name: &str) -> Result<(), NetworkError> {
     }
 }
 
-/// Lets `subnet` reach beyond this machine: forwarding on, and its packets
-/// leave with this machine's address, by an nft table `table` of ours.
-/// Returns whether forwarding was on before, for [`stop_sharing_uplink`].
+/// Gives `subnet` outbound connectivity by enabling IP forwarding and masquerading its packets in the nftables table
+/// `table`. Returns true if forwarding was already enabled, which [`stop_sharing_uplink`] needs.
 pub fn share_uplink<A: Address>(table: &str, subnet: Cidr<A>) -> Result<bool, NetworkError> {
     let was_on = std::fs::read_to_string(Path::new("/proc/sys").join(forwarding::<A>()))
         .is_ok_and(|value| value.trim() == "1");
@@ -148,9 +142,8 @@ pub fn share_uplink<A: Address>(table: &str, subnet: Cidr<A>) -> Result<bool, Ne
         false => PodNetwork::forward_ipv6()?,
     }
     let subnet = subnet.subnet();
-    // Packets between the nodes pass the bridge, not this machine, but where
-    // bridges call iptables they meet these rules all the same: a node that
-    // sends to another's pod must not get this machine's address.
+    // Traffic between nodes is bridged, not routed, but with `br_netfilter` it still passes these rules. Exclude the
+    // bridge, so that traffic to another node's pods is not masqueraded.
     let mut netlink = Netlink::open()?;
     let neighbour = A::from_number(subnet.last().number().saturating_sub(1));
     let own = match netlink.route_to(neighbour)? {
@@ -169,7 +162,7 @@ pub fn share_uplink<A: Address>(table: &str, subnet: Cidr<A>) -> Result<bool, Ne
     Ok(was_on)
 }
 
-/// Undoes [`share_uplink`]; succeeds when there is nothing to undo.
+/// Reverts [`share_uplink`]. Succeeds if there is nothing to revert.
 pub fn stop_sharing_uplink<A: Address>(
     table: &str,
     forwarding_was_on: bool,

@@ -1,4 +1,4 @@
-//! Cluster DNS asked from a pod, in real namespaces.
+//! Tests of cluster DNS, queried from a pod in real network namespaces.
 
 mod lab;
 
@@ -18,7 +18,7 @@ use trireme_network::dns::{
 };
 use trireme_network::{run_in, spawn_in_netns};
 
-/// How often a query is sent before the server is held to be silent.
+/// Number of times a query is sent before the server is considered unresponsive.
 const ATTEMPTS: u32 = 5;
 
 fn record(name: &str, address: ServiceAddress, pods: usize) -> ServiceRecord {
@@ -45,7 +45,7 @@ fn new_query(name: &str, kind: RecordType) -> Message {
     query
 }
 
-/// A resolver that knows one address for everything.
+/// Runs a fake upstream resolver that returns the same address for every name.
 fn upstream(socket: UdpSocket) {
     thread::spawn(move || {
         let mut buffer = [0; 2000];
@@ -110,7 +110,7 @@ fn pods_resolve_through_node_dns() {
                     upstreams: vec!["127.0.0.1:5300".parse().unwrap()],
                 };
                 let server = Server::start(config, receiver.clone()).await.unwrap();
-                // One that has nobody to ask.
+                // A second server without upstream resolvers.
                 let without_upstreams = ServerConfig {
                     address: SocketAddr::from((SERVER_ADDRESS, 5353)),
                     upstreams: vec![],
@@ -131,7 +131,7 @@ fn pods_resolve_through_node_dns() {
     socket.set_read_timeout(Some(IO_TIMEOUT)).unwrap();
     let exchange_at = |port: u16, query: &Message| {
         let mut buffer = [0; 65_535];
-        // A datagram may be lost, or answered late on a busy machine: asked again, as every resolver does.
+        // Retry like a real resolver, because a datagram can be lost or delayed on a busy host.
         for _ in 0..ATTEMPTS {
             socket
                 .send_to(&query.to_vec().unwrap(), (SERVER_ADDRESS, port))
@@ -150,7 +150,7 @@ fn pods_resolve_through_node_dns() {
     assert_eq!(response.answers[0].data, RData::A(A(ip("10.43.0.10"))));
     assert_eq!(response.answers[0].ttl, 5);
     assert!(response.metadata.authoritative && response.metadata.recursion_available);
-    // Too many for a datagram: some of them, and the word to ask over TCP.
+    // The records do not fit in a datagram, so the response is partial and has the TC flag.
     let many = new_query("many.shop.svc.cluster.local.", RecordType::A);
     let (response, length) = exchange(&many);
     assert!(
@@ -181,7 +181,7 @@ fn pods_resolve_through_node_dns() {
         stream.read_exact(&mut bytes).unwrap();
         assert_eq!(Message::from_vec(&bytes).unwrap().answers.len(), 200);
     }
-    // Other names go upstream, aliases too.
+    // External names and ExternalName targets are forwarded upstream.
     let (response, _) = exchange(&new_query("example.org.", RecordType::A));
     assert_eq!(response.answers[0].data, RData::A(A(ip("198.51.100.9"))));
     let (response, _) = exchange(&new_query("outer.shop.svc.cluster.local.", RecordType::A));
@@ -194,7 +194,7 @@ fn pods_resolve_through_node_dns() {
         &new_query("outer.shop.svc.cluster.local.", RecordType::A),
     );
     assert_eq!(response.metadata.response_code, ResponseCode::ServFail);
-    // Nonsense gets no more than a refusal, and the server lives.
+    // Malformed queries get at most FORMERR, and the server keeps running.
     socket.send_to(&[0xff; 5], (SERVER_ADDRESS, 53)).unwrap();
     socket
         .send_to(&[[1, 2, 1, 0, 0, 9], [0; 6]].concat(), (SERVER_ADDRESS, 53))
@@ -208,7 +208,7 @@ fn pods_resolve_through_node_dns() {
             .response_code,
         ResponseCode::FormErr
     );
-    // The resolver most small images have.
+    // Also check with busybox `nslookup`, the resolver in most small images.
     let mut command = Command::new("busybox");
     command.args([
         "nslookup",

@@ -1,4 +1,4 @@
-//! IPv6 beside IPv4: pods' second addresses, routes, services and policies, with real packets.
+//! Dual-stack tests with real packets: IPv6 pod addresses, routes, Services and network policies.
 
 mod lab;
 
@@ -18,7 +18,7 @@ use trireme_network::{
 };
 
 const SERVICES: &str = "fd43::/112";
-/// Long enough for a connection on one machine, where none is to come about.
+/// Timeout for connections that are expected to fail. It is long enough for a local connection to succeed.
 const DENIED_TIMEOUT: Duration = Duration::from_millis(200);
 
 fn ip6(text: &str) -> Ipv6Addr {
@@ -29,7 +29,7 @@ fn cidr6(text: &str) -> Cidr<Ipv6Addr> {
     text.parse().unwrap()
 }
 
-/// Serves TCP on a namespace's port of IPv6: tells its name and the client's address.
+/// Serves TCP on an IPv6 port in a namespace, replying with `name` and the client's address.
 fn serve(namespace: &Path, port: u16, name: &'static str) {
     let listener = run_in(namespace, || {
         TcpListener::bind((Ipv6Addr::UNSPECIFIED, port))
@@ -51,7 +51,7 @@ fn open_udp(namespace: &Path, port: u16) -> UdpSocket {
     socket
 }
 
-/// What a program prints that runs in the namespace.
+/// Runs a command in a namespace and returns its stdout.
 fn stdout_of(namespace: &Path, program: &str, arguments: &str) -> String {
     let mut command = Command::new(program);
     command.args(arguments.split(' '));
@@ -60,7 +60,7 @@ fn stdout_of(namespace: &Path, program: &str, arguments: &str) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-/// A pod with the same last number in both families, in the node's ranges 10.42.N.0/24 and fd42:0:0:N::/64.
+/// Creates a dual-stack pod in `10.42.N.0/24` and `fd42:0:0:N::/64`, with the same host number in both.
 fn pod(node: &Node, number: u8, last: u8) -> PathBuf {
     let addresses = Addresses {
         first: ip(&format!("10.42.{number}.{last}")).into(),
@@ -70,12 +70,12 @@ fn pod(node: &Node, number: u8, last: u8) -> PathBuf {
     node.run(|| node.pods.setup(&uid, addresses)).unwrap()
 }
 
-/// Two nodes on one link: pods 2, 3 and 4 on the first, 2 on the second.
+/// Two nodes on one L2 segment. Tests put pods 2, 3 and 4 on the first and pod 2 on the second.
 struct TwoNodes {
     one: Node,
     two: Node,
     outside: PathBuf,
-    // Last: namespaces go after the pods in them.
+    // Declared last, so that the namespaces are dropped after their pods.
     _lab: Lab,
 }
 
@@ -97,7 +97,7 @@ impl TwoNodes {
         }
     }
 
-    /// Writes the routes of both nodes, whose own addresses of IPv6 are these.
+    /// Syncs the routes of both nodes, given each node's own IPv6 address, if any.
     fn route(&self, own: [Option<&str>; 2]) {
         let nodes = [&self.one, &self.two];
         for (number, node) in nodes.into_iter().enumerate() {
@@ -159,7 +159,7 @@ fn service(address: &str, endpoints: &[&str]) -> ServiceRule<Ipv6Addr> {
     }
 }
 
-/// Who answers how often.
+/// Makes `calls` connections and counts the responses by server name.
 fn count(from: &Path, address: &str, port: u16, calls: usize) -> BTreeMap<String, usize> {
     let mut counts = BTreeMap::new();
     for _ in 0..calls {
@@ -179,7 +179,7 @@ fn both_pod_addresses_are_usable_immediately() {
     let node = lab.node("one", "br0", "10.99.0.2/24", None);
     node.run(PodNetwork::forward_ipv6).unwrap();
     let (a, b) = (pod(&node, 0, 2), pod(&node, 0, 3));
-    // Nothing to wait for, neither whether somebody else has the address nor who the neighbour is.
+    // The address is usable immediately, without duplicate address detection or neighbor discovery.
     let shown = stdout_of(&a, "ip", "-6 address show dev eth0");
     assert!(shown.contains("fd42::2/128"), "{shown}");
     assert!(!shown.contains("tentative"), "{shown}");
@@ -188,7 +188,7 @@ fn both_pod_addresses_are_usable_immediately() {
     assert_eq!(call_b("fd42::3"), ("b".into(), "fd42::2".into()));
     assert_eq!(call_b("10.42.0.3"), ("b".into(), "10.42.0.2".into()));
     assert!(call(&b, "::1", 8080).is_ok());
-    // Again: the same, at once. With one address less it is another network.
+    // Setup is idempotent. With a different set of addresses, it recreates the network.
     assert_eq!(pod(&node, 0, 3), b);
     assert!(call(&a, "fd42::3", 8080).is_ok());
     node.pod("pod-0-3", "10.42.0.3");
@@ -212,7 +212,7 @@ fn cross_node_ipv6_works_with_or_without_node_ipv6() {
         assert_eq!(from(&two.one.namespace), ("b".into(), "fd42::1".into()));
     };
     assert_connectivity();
-    // More than one packet, of which the first are too large for VXLAN.
+    // Send several packets, of which the first exceed the VXLAN MTU.
     let large = run_in(&b, || TcpListener::bind("[::]:9000"));
     let large = large.unwrap().unwrap();
     let sink = thread::spawn(move || {
@@ -225,7 +225,7 @@ fn cross_node_ipv6_works_with_or_without_node_ipv6() {
     let stream = run_in(&a, || TcpStream::connect_timeout(&address, IO_TIMEOUT));
     stream.unwrap().unwrap().write_all(&[7; 200_000]).unwrap();
     assert_eq!(sink.join().unwrap(), 200_000);
-    // Nodes that have addresses of it lead there themselves.
+    // Nodes that have IPv6 addresses route directly instead of through VXLAN.
     for (node, last) in [(&two.one, 2), (&two.two, 3)] {
         let add = format!("-6 address add fd99::{last}/64 dev eth0 nodad");
         stdout_of(&node.namespace, "ip", &add);
@@ -268,30 +268,30 @@ fn services_route_to_ipv6_endpoints() {
         ..service("fd43::10", &all)
     };
     assert!(sync(&[web]).rebuilt);
-    // 300 draws of 3: 100 each, give or take five standard deviations (8.2).
+    // 300 connections over 3 endpoints: 100 each, within five standard deviations (one is 8.2).
     let counts = count(&a, "fd43::10", 80, 300);
     let even = counts.values().all(|count| (59..=141).contains(count));
     assert!(counts.len() == 3 && even, "{counts:?}");
     assert_eq!(call(&a, "fd43::10", 80).unwrap().1, "fd42::2");
     assert_eq!(count(&two.one.namespace, "fd43::10", 80, 40).len(), 3);
-    // From outside, by the node's own address and by one that only the service has.
+    // Connect through the node port and through an external IP.
     assert_eq!(count(&two.outside, "fd99::2", 30080, 40).len(), 3);
     assert_eq!(count(&a, "2001:db8::7", 80, 40).len(), 3);
-    // An endpoint less is a change, not a new table. One alone reaches itself.
+    // Removing an endpoint is an incremental update. The remaining endpoint reaches itself (hairpin).
     let less = sync(&[service("fd43::10", &all[..1])]);
     assert!(!less.rebuilt && less.removed > 0, "{less:?}");
     assert_eq!(
         call(&b, "fd43::10", 80).unwrap(),
         ("b".into(), "fd42::1".into())
     );
-    // Nobody behind it, no such port, no such service: refused at once, wherever the client is.
+    // No endpoints, an unknown port and an unknown Service are all rejected immediately, from pods and from the node.
     sync(&[service("fd43::10", &[])]);
     for from in [&a, &two.one.namespace] {
         for (address, port) in [("fd43::10", 80), ("fd43::10", 81), ("fd43::99", 80)] {
             assert!(refused(from, address, port), "{address} {port}");
         }
     }
-    // The address of a load balancer may be kept for some.
+    // `loadBalancerSourceRanges` restricts access to the load balancer IP.
     let mut guarded = |source: &str| {
         let own = vec![ip6("fd99::2")];
         sync(&[ServiceRule {
@@ -339,15 +339,15 @@ fn ipv6_session_affinity() {
     let mut sync = |wanted| two.one.run(|| kernel.sync(&[wanted])).unwrap();
     sync(sticky(&["fd42::3", "fd42::4"]));
     let first = endpoint_seen();
-    // The same number is another endpoint now.
+    // Reordering the endpoints changes their indexes, but not the affinity.
     assert!(!sync(sticky(&["fd42::4", "fd42::3"])).rebuilt);
     assert_eq!(endpoint_seen(), first);
-    // All rules anew, by another agent.
+    // Affinity survives a table rebuild by a restarted agent.
     let mut kernel = rules(0);
     let mut sync = |wanted| two.one.run(|| kernel.sync(&[wanted])).unwrap();
     assert!(sync(sticky(&["fd42::3", "fd42::4"])).rebuilt);
     assert_eq!(endpoint_seen(), first);
-    // Whose endpoint is gone meets another, and stays there.
+    // A client whose endpoint is removed gets another one and stays with it.
     let left = if first == "b" { "fd42::4" } else { "fd42::3" };
     sync(sticky(&[left]));
     let second = endpoint_seen();
@@ -386,7 +386,7 @@ fn ipv6_udp_flows_follow_endpoint_changes() {
         let wanted = echo(endpoint);
         two.one.run(|| kernel.sync(&[wanted])).unwrap()
     };
-    // One socket, one port: the flow is tracked and would go on for ever.
+    // The client keeps its source port, so its conntrack entry would never expire.
     let client = open_udp(&a, 0);
     let query = || {
         client.send_to(b"?", "[fd43::10]:80").unwrap();
@@ -458,7 +458,7 @@ fn policies_are_enforced_for_ipv6() {
             }
         }
     }
-    // What is said of one family is not said of the other.
+    // IPv6 policies do not affect IPv4 traffic.
     assert!(call(&pods[0], "10.42.0.3", 8080).is_ok());
     node.run(|| kernel.sync(&Policies::default())).unwrap();
     assert!(reaches(0, 1));

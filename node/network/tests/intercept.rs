@@ -1,4 +1,4 @@
-//! Interception against real packets: a pod with something in the proxy's place.
+//! Tests of traffic interception with real packets, using a fake proxy in the pod.
 
 mod lab;
 
@@ -14,14 +14,14 @@ use trireme_network::{
     Interception, PROBE_MARK, ServiceRule, ServiceRules, ServiceRulesConfig, namespace, run_in,
 };
 
-/// The proxy's user, which its sockets belong to.
+/// The proxy's UID, which owns its sockets.
 const PROXY_USER: u32 = 1337;
 
-/// Sockets made by `work` belong to the proxy's user: a thread has its own file system credentials,
-/// as the kernel counts them, where the raw system call is used.
+/// Runs `work` with the proxy's UID, so that its sockets belong to that user. The raw `setresuid` syscall changes only
+/// the calling thread's credentials.
 fn as_proxy<T: Send>(namespace: &Path, work: impl FnOnce() -> T + Send) -> T {
     run_in(namespace, || {
-        // SAFETY: plain system calls with numbers; only this thread, which ends here, changes.
+        // SAFETY: plain system call with integer arguments. It affects only this thread, which exits after `work`.
         let changed = unsafe { libc::syscall(libc::SYS_setresuid, -1, i64::from(PROXY_USER), -1) };
         assert_eq!(changed, 0, "{}", std::io::Error::last_os_error());
         work()
@@ -29,7 +29,7 @@ fn as_proxy<T: Send>(namespace: &Path, work: impl FnOnce() -> T + Send) -> T {
     .unwrap()
 }
 
-/// Listens in the proxy's place and tells where each connection was going.
+/// Runs a fake proxy listener that replies with each connection's original destination.
 fn fake_proxy(namespace: &Path, port: u16, name: &'static str) {
     let listener = run_in(namespace, || {
         TcpListener::bind((Ipv4Addr::UNSPECIFIED, port))
@@ -47,9 +47,9 @@ fn fake_proxy(namespace: &Path, port: u16, name: &'static str) {
     });
 }
 
-/// What answers a connection that carries a mark or a source of its own.
+/// Connects with an optional source address and socket mark, and returns the response.
 fn call_from(address: &str, port: u16, source: Option<&str>, mark: Option<u32>) -> String {
-    // SAFETY: the new descriptor is nobody else's.
+    // SAFETY: the new descriptor has no other owner.
     let socket = unsafe {
         let raw = libc::socket(libc::AF_INET, libc::SOCK_STREAM | libc::SOCK_CLOEXEC, 0);
         assert!(raw >= 0);
@@ -93,23 +93,23 @@ fn intercepts_all_but_proxy_and_probe_traffic() {
     serve_tcp(&node.namespace, 7000, "node");
     let all = Interception::default();
     all.apply(&path).unwrap();
-    // Again: replaced, not doubled.
+    // Applying the rules again replaces them instead of duplicating them.
     all.apply(&path).unwrap();
 
-    // In: to the proxy, which learns where it was going; its own ports are not intercepted.
+    // Inbound connections go to the proxy, which sees the original destination. The proxy's own ports are exempt.
     let seen = |port| call(&node.namespace, "10.42.0.2", port).unwrap();
     assert_eq!(seen(8080), ("inbound".into(), "10.42.0.2:8080".into()));
     assert_eq!(seen(15021).0, "health");
 
-    // Out: to the proxy, but not from the proxy.
+    // Outbound connections go to the proxy, unless they come from it.
     let out = || call(&path, "10.99.0.2", 7000).unwrap();
     assert_eq!(out(), ("outbound".into(), "10.99.0.2:7000".into()));
     assert!(as_proxy(&path, || call_from("10.99.0.2", 7000, None, None)).starts_with("node "));
-    // A service's address, which nothing answers at: intercepted all the same.
+    // A Service IP without any backend is intercepted too.
     assert_eq!(call(&path, "10.43.0.9", 80).unwrap().1, "10.43.0.9:80");
 
-    // Over loopback: the application with itself, untouched; the proxy with the pod's own address,
-    // inbound; the proxy passing on to the application, untouched.
+    // On loopback, the application's connections to itself are not intercepted. The proxy's connections to the pod IP
+    // go to the inbound listener, except those from its pass-through source address.
     assert_eq!(call(&path, "127.0.0.1", 8080).unwrap().0, "app");
     assert_eq!(call(&path, "10.42.0.2", 8080).unwrap().0, "app");
     let own = as_proxy(&path, || call_from("10.42.0.2", 8080, None, None));
@@ -120,8 +120,8 @@ fn intercepts_all_but_proxy_and_probe_traffic() {
     assert_eq!(passed, "app 127.0.0.6");
     assert!(as_proxy(&path, || call_from("127.0.0.1", 8080, None, None)).starts_with("app "));
 
-    // The node's probes ask the application itself, with the gateway's address; without the node's
-    // rules nothing gives them that address.
+    // The node's probes bypass the proxy. The node's Service table SNATs them to the gateway address, so it must be
+    // installed first.
     let mut rules = ServiceRules::new(ServiceRulesConfig {
         node_ip: node.node_ip,
         pod_cidr: cidr("10.42.0.0/24"),
@@ -134,7 +134,7 @@ fn intercepts_all_but_proxy_and_probe_traffic() {
     let plain = node.run(|| call_from("10.42.0.2", 8080, None, None));
     assert_eq!(plain, "inbound 10.42.0.2:8080");
 
-    // The rules end with the namespace: the pod made anew has none.
+    // The rules are removed with the namespace, so a recreated pod has none.
     node.run(|| node.pods.teardown("uid-a")).unwrap();
     assert!(!namespace::exists(&path));
     let again = node.pod("uid-a", "10.42.0.2");

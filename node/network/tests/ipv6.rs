@@ -1,4 +1,4 @@
-//! Nodes without IPv4, with a router between them: VXLAN over IPv6, with real packets.
+//! Tests of IPv6-only nodes in different subnets, using VXLAN over IPv6 with real packets.
 
 mod lab;
 
@@ -25,7 +25,7 @@ fn pod_cidr_of(number: usize) -> Cidr<Ipv6Addr> {
     cidr6(&format!("fd42:0:0:{number}::/64"))
 }
 
-/// Tells its name and the client's address, in either family.
+/// Serves TCP on both IP families, replying with `name` and the client's address.
 fn serve(namespace: &Path, name: &'static str) {
     let listener = run_in(namespace, || TcpListener::bind("[::]:8080"));
     let listener = listener.unwrap().unwrap();
@@ -38,7 +38,7 @@ fn serve(namespace: &Path, name: &'static str) {
     });
 }
 
-/// Nodes at fd98:N::2, each with a pod at the second address of its ranges.
+/// Creates two nodes at `fd98:N::2` in separate subnets, each with a pod at host number 2 of its pod CIDRs.
 fn routed_nodes(lab: &mut Lab, with_ipv4: bool) -> [(Node, PathBuf); 2] {
     run_in(&lab.machine, PodNetwork::forward_ipv6)
         .unwrap()
@@ -87,7 +87,7 @@ fn ipv6_only_pods_connect_through_vxlan() {
     assert_eq!(from(&a), ("b".into(), "fd42::2".into()));
     assert_eq!(from(&one.namespace), ("b".into(), "fd42::1".into()));
 
-    // More than one packet, of which the first are too large for VXLAN.
+    // Send several packets, of which the first exceed the VXLAN MTU.
     let large = run_in(&b, || TcpListener::bind("[::]:9000"))
         .unwrap()
         .unwrap();
@@ -101,7 +101,7 @@ fn ipv6_only_pods_connect_through_vxlan() {
     stream.unwrap().unwrap().write_all(&[7; 200_000]).unwrap();
     assert_eq!(sink.join().unwrap(), 200_000);
 
-    // Node ports lead to the far pod, and to a machine that knows no way to pods.
+    // Node ports reach the remote pod, and also a host that has no route to pod CIDRs.
     serve(&lab.machine, "router");
     let rule = |node_port: u16, to: &str| ServiceRule {
         name: to.to_owned(),

@@ -1,4 +1,4 @@
-//! Pod networks and the routes between nodes, in real namespaces.
+//! Tests of pod networks and of routes between nodes, in real network namespaces.
 
 mod lab;
 
@@ -15,7 +15,7 @@ fn pod_network_setup_list_and_teardown() {
     let node = lab.node("one", "br0", "10.99.0.2/24", Some("10.99.0.1"));
     let path = node.pod("uid-a", "10.42.0.2");
     assert!(namespace::exists(&path));
-    // Again: the same, at once.
+    // Setup is idempotent.
     assert_eq!(node.pod("uid-a", "10.42.0.2"), path);
     let found = node.run(|| node.pods.list()).unwrap();
     assert_eq!(found.len(), 1);
@@ -23,7 +23,7 @@ fn pod_network_setup_list_and_teardown() {
         (found[0].pod_uid.as_str(), found[0].address, &found[0].netns),
         ("uid-a", Some(ip("10.42.0.2").into()), &path)
     );
-    // The pod is on its own loopback, and meets its node both ways.
+    // The pod has its own loopback interface, and it can connect to its node and vice versa.
     serve_tcp(&path, 80, "pod");
     assert_eq!(call(&path, "127.0.0.1", 80).unwrap().0, "pod");
     assert_eq!(
@@ -35,11 +35,11 @@ fn pod_network_setup_list_and_teardown() {
         call(&path, "10.99.0.2", 81).unwrap(),
         ("node".into(), "10.42.0.2".into())
     );
-    // Another address: made anew.
+    // A different address recreates the network.
     node.pod("uid-a", "10.42.0.9");
     let found = node.run(|| node.pods.list()).unwrap();
     assert_eq!(found[0].address, Some(ip("10.42.0.9").into()));
-    // Half made: the namespace without its pair, and only a file.
+    // Simulate incomplete setups: a namespace without a veth pair, and a file without a namespace.
     namespace::create(&node.directory.join("uid-half")).unwrap();
     std::fs::write(node.directory.join("uid-file"), "").unwrap();
     let found = node.run(|| node.pods.list()).unwrap();
@@ -84,7 +84,7 @@ fn setup_in_external_namespace() {
     assert!(namespace::is_same(&path, &external));
     serve_tcp(&external, 80, "pod");
     assert_eq!(call(&node.namespace, "10.42.0.2", 80).unwrap().0, "pod");
-    // Whoever lent it keeps it, and may lend it again.
+    // The caller keeps ownership of the namespace and can reuse it.
     setup("10.42.0.9");
     assert_eq!(call(&node.namespace, "10.42.0.9", 80).unwrap().0, "pod");
     node.run(|| node.pods.teardown("uid-a")).unwrap();
@@ -132,7 +132,7 @@ fn pods_connect_directly_within_a_subnet() {
         call(&one.namespace, "10.42.1.2", 8080).unwrap(),
         ("b".into(), "10.99.0.2".into())
     );
-    // A peer that would take our own range is refused, the others served.
+    // A peer that claims this node's pod CIDR is rejected, and the other peers are still routed.
     let report = one
         .run(|| {
             from_one.sync(&[
@@ -146,7 +146,7 @@ fn pods_connect_directly_within_a_subnet() {
     assert!(call(&a, "10.42.1.2", 8080).is_ok());
     let report = one.run(|| from_one.sync(&[])).unwrap();
     assert_eq!((report.added, report.removed), (0, 1));
-    // Its own pods are still reached.
+    // The node still reaches its own pods.
     serve_tcp(&a, 8080, "a");
     assert!(call(&one.namespace, "10.42.0.2", 8080).is_ok());
 }
@@ -157,7 +157,7 @@ fn pods_connect_through_vxlan_across_subnets() {
         return;
     }
     let mut lab = Lab::new();
-    // The machine routes between its two bridges, and knows no pods.
+    // The host routes between its two bridges and has no routes to pod CIDRs.
     lab.bridge("br0", "10.98.0.1/24");
     lab.bridge("br1", "10.98.1.1/24");
     run_in(&lab.machine, || {
@@ -190,7 +190,7 @@ fn pods_connect_through_vxlan_across_subnets() {
         call(&a, "10.42.1.2", 8080).unwrap(),
         ("b".into(), "10.42.0.2".into())
     );
-    // The node itself comes from its own address of the pod range.
+    // The node's own traffic uses its reserved address in the pod CIDR as the source.
     assert_eq!(
         call(&one.namespace, "10.42.1.2", 8080).unwrap(),
         ("b".into(), "10.42.0.1".into())
@@ -212,7 +212,7 @@ fn shared_uplink_gives_outbound_access() {
     let inside = lab.host("inside", "br0", "10.97.0.2/24", Some("10.97.0.1"));
     let outside = lab.host("web", "outside", "198.51.100.2/24", None);
     serve_tcp(&outside, 80, "web");
-    // New namespaces copy the machine's own setting.
+    // New namespaces inherit the host's forwarding setting, so reset it.
     run_in(&lab.machine, || {
         std::fs::write("/proc/sys/net/ipv4/ip_forward", "0")
     })

@@ -1,4 +1,4 @@
-//! Network policies against real packets.
+//! Tests of NetworkPolicy enforcement with real packets.
 
 mod lab;
 
@@ -17,7 +17,7 @@ use trireme_network::{
     ServiceRulesConfig, run_in,
 };
 
-/// Long enough for a connection on one machine, where none is to come about.
+/// Timeout for connections that are expected to fail. It is long enough for a local connection to succeed.
 const DENIED_TIMEOUT: Duration = Duration::from_millis(200);
 const PORTS: [u16; 3] = [53, 80, 8080];
 
@@ -25,7 +25,7 @@ fn address(pod: usize) -> Ipv4Addr {
     Ipv4Addr::new(10, 42, 0, pod as u8 + 2)
 }
 
-/// A generator of numbers that is the same in every run.
+/// A deterministic pseudo-random number generator.
 struct Rng(u64);
 
 impl Rng {
@@ -110,7 +110,7 @@ fn kernel_matches_reference_model() {
     }
     let mut lab = Lab::new();
     let node = node(&mut lab);
-    // On one processor packets arrive in the order in which they are sent.
+    // Pin the test to one CPU, so that packets arrive in the order in which they are sent.
     let mut first = CpuSet::new();
     first.set(0).unwrap();
     sched_setaffinity(Pid::from_raw(0), &first).unwrap();
@@ -128,7 +128,7 @@ fn kernel_matches_reference_model() {
     for seed in 0..100 {
         let mut numbers = Rng(seed);
         let mut policies = numbers.policies();
-        // Then the same rules with other pods, as elements.
+        // Later steps keep the rules and change only the pods, which are set elements.
         for step in 0..3 {
             let report = node.run(|| kernel.sync(&policies)).unwrap();
             if step == 2 && !policies.chains[0].policies.is_empty() {
@@ -137,7 +137,7 @@ fn kernel_matches_reference_model() {
             for (socket, to) in served.iter().zip(0..) {
                 let (to, port) = (address(to / 3), PORTS[to % 3]);
                 for (from, sender) in senders.iter().enumerate() {
-                    // Refused from within the kernel, or lost on the way.
+                    // A denied packet either fails to send or is silently dropped.
                     let _ = sender.send_to(&[from as u8], (to, port));
                 }
                 marker.send_to(&[9], (to, port)).unwrap();
@@ -154,7 +154,7 @@ fn kernel_matches_reference_model() {
                 }
             }
             if step == 0 {
-                // The table is there from here on.
+                // Select at least one pod, so that the table exists from here on.
                 if let Some(policy) = policies.chains[0].policies.first_mut() {
                     policy.pods.insert(address(0));
                 }
@@ -175,7 +175,7 @@ fn kernel_matches_reference_model() {
     );
 }
 
-/// Only these may come in to the pod.
+/// Returns an ingress policy that allows only `sources` to reach the pod.
 fn ingress_from(pod: &str, sources: &[&str]) -> PolicyChain {
     let block = |range: &&str| Block {
         range: cidr(range),
@@ -270,16 +270,16 @@ fn service_traffic_is_filtered_by_client_address() {
     assert!(blocked(&stranger, "10.99.0.2", 30080));
     assert!(blocked(&a, "10.43.0.10", 80));
     assert!(blocked(&a, "10.42.0.3", 8080));
-    // Itself, and its node.
+    // The pod can always be reached from itself and from its node.
     assert_eq!(call(&b, "10.43.0.10", 80).unwrap().0, "b");
     assert_eq!(call(&node.namespace, "10.42.0.3", 8080).unwrap().0, "b");
-    // Nothing of its own goes out, but answers do, and all that is for its node.
+    // With all egress denied, the pod can still send replies and connect to its node.
     serve_tcp(&node.namespace, 81, "node");
     sync(vec![deny_egress("10.42.0.3")]);
     assert!(blocked(&b, "10.42.0.2", 8080));
     assert_eq!(call(&a, "10.43.0.10", 80).unwrap().0, "b");
     assert_eq!(call(&b, "10.99.0.2", 81).unwrap().0, "node");
-    // Not under another's name, either.
+    // The pod cannot bypass the policy by spoofing its source address.
     let add_address = ["address", "add", "10.42.0.9/32", "dev", "eth0"];
     let added = run_in(&b, || Command::new("ip").args(add_address).status()).unwrap();
     assert!(added.unwrap().success());
@@ -290,7 +290,7 @@ fn service_traffic_is_filtered_by_client_address() {
     forger.send_to(b"forged", "10.42.0.2:9000").unwrap();
     receiver.set_read_timeout(Some(DENIED_TIMEOUT)).unwrap();
     assert!(receiver.recv(&mut [0; 9]).is_err());
-    // No policy, no table.
+    // Without policies, the table is removed.
     sync(Vec::new());
     assert_eq!(call(&b, "10.42.0.2", 8080).unwrap().0, "a");
     let tables = node.run(|| Command::new("nft").args(["list", "tables"]).output());
@@ -334,7 +334,7 @@ fn rules_survive_restart_and_keep_established_connections() {
     let mut sync = || node.run(|| kernel.sync(&policies(&[]))).unwrap().rebuilt;
     assert!(sync());
     assert!(!sync());
-    // Somebody flushes the machine's rules.
+    // The table is restored after an external `nft flush ruleset`.
     let flush = ["flush", "ruleset"];
     let flushed = node.run(|| Command::new("nft").args(flush).status());
     assert!(flushed.unwrap().success());

@@ -1,4 +1,4 @@
-//! Service rules against real packets.
+//! Tests of Service load balancing with real packets.
 
 mod lab;
 
@@ -71,7 +71,7 @@ fn load_balancer_source_ranges_are_enforced() {
     assert!(reaches());
     assert!(sync(&["10.42.0.0/16"]).rebuilt);
     assert!(!reaches());
-    // Inside the cluster nothing changes.
+    // Traffic to the cluster IP is not restricted.
     assert!(call(&two.a, "10.43.0.10", 80).is_ok());
     sync(&[
         "10.99.0.0/24",
@@ -101,14 +101,14 @@ fn count(from: &Path, address: &str, port: u16, calls: usize) -> BTreeMap<String
     counts
 }
 
-/// Two nodes: pods a, b, c on the first, d on the second, all but a serving.
+/// Two nodes, with pods a, b and c on the first and d on the second. All pods except a run a server.
 struct TwoNodes {
     first: Node,
     second: Node,
     a: std::path::PathBuf,
     b: std::path::PathBuf,
     outside: std::path::PathBuf,
-    // Last: namespaces go after the pods in them.
+    // Declared last, so that the namespaces are dropped after their pods.
     _lab: Lab,
 }
 
@@ -120,7 +120,7 @@ fn two_nodes() -> TwoNodes {
     })
     .unwrap()
     .unwrap();
-    // No default route: a node reaches services all the same.
+    // The nodes have no default route and must still reach Services.
     let one = lab.node("one", "br0", "10.99.0.2/24", None);
     let two = lab.node("two", "br0", "10.99.0.3/24", None);
     let outside = lab.host("outside", "br0", "10.99.0.50/24", None);
@@ -171,7 +171,7 @@ fn connections_are_spread_evenly_and_updates_are_incremental() {
     let report = sync(&[service("web", "10.43.0.10", &all)]);
     assert!(report.rebuilt);
     assert_eq!(report.conflicts, Vec::<String>::new());
-    // 300 draws of 3: 100 each, give or take five standard deviations (8.2).
+    // 300 connections over 3 endpoints: 100 each, within five standard deviations (one is 8.2).
     for from in [&two.a, &two.first.namespace] {
         let counts = count(from, "10.43.0.10", 80, 300);
         assert_eq!(counts.len(), 3, "{counts:?}");
@@ -180,20 +180,20 @@ fn connections_are_spread_evenly_and_updates_are_incremental() {
             "{counts:?}"
         );
     }
-    // Pods keep their own address towards other pods.
+    // Pod-to-pod traffic keeps its source address.
     assert_eq!(call(&two.a, "10.43.0.10", 80).unwrap().1, "10.42.0.2");
-    // One endpoint less: its verdict and one slot change, or are removed.
+    // Removing an endpoint replaces the verdict element and deletes one endpoint element.
     let report = sync(&[service("web", "10.43.0.10", &all[..2])]);
     assert!(!report.rebuilt);
     assert_eq!((report.added, report.removed), (1, 2));
     assert_eq!(count(&two.a, "10.43.0.10", 80, 40).len(), 2);
-    // Nothing changed: nothing done.
+    // A sync without changes does nothing.
     let report = sync(&[service("web", "10.43.0.10", &all[..2])]);
     assert_eq!(
         (report.added, report.removed, report.rebuilt),
         (0, 0, false)
     );
-    // A second service, and the first without endpoints: refused, at once.
+    // Add a second Service and remove the first one's endpoints. Its connections are rejected immediately.
     let report = sync(&[
         service("web", "10.43.0.10", &[]),
         service("other", "10.43.0.11", &all[2..]),
@@ -202,11 +202,11 @@ fn connections_are_spread_evenly_and_updates_are_incremental() {
     assert!(refused(&two.a, "10.43.0.10", 80));
     assert!(refused(&two.first.namespace, "10.43.0.10", 80));
     assert_eq!(call(&two.a, "10.43.0.11", 80).unwrap().0, "d");
-    // No such port, no such service.
+    // An unknown port and an unknown Service IP are rejected.
     assert!(refused(&two.a, "10.43.0.11", 81));
     assert!(refused(&two.a, "10.43.9.9", 80));
     assert!(refused(&two.first.namespace, "10.43.9.9", 80));
-    // Somebody flushes the table: the next change builds it anew.
+    // If the table is deleted externally, the next change rebuilds it.
     two.first
         .run(|| {
             std::process::Command::new("nft")
@@ -217,7 +217,7 @@ fn connections_are_spread_evenly_and_updates_are_incremental() {
     let report = sync(&[service("web", "10.43.0.10", &all)]);
     assert!(report.rebuilt);
     assert_eq!(count(&two.a, "10.43.0.10", 80, 60).len(), 3);
-    // Two services with one address: the first has it.
+    // If two Services have the same address, the first one wins.
     let report = sync(&[
         service("web", "10.43.0.10", &all[..1]),
         service("thief", "10.43.0.10", &all[1..]),
@@ -279,7 +279,7 @@ fn hairpin_and_session_affinity() {
         ("b".into(), "10.99.0.2".into())
     );
     assert_eq!(count(&two.a, "10.43.0.11", 80, 30).len(), 1);
-    // The same client on another node would meet the same endpoint.
+    // Session affinity also works on another node.
     let mut elsewhere = rules(&two.second, "10.42.1.0/24");
     two.second.run(|| elsewhere.sync(&[sticky])).unwrap();
     assert_eq!(count(&two.second.namespace, "10.43.0.11", 80, 30).len(), 1);
@@ -297,7 +297,7 @@ fn session_affinity_survives_scaling() {
         ("10.42.0.4", true),
         ("10.42.1.2", false),
     ];
-    // The same number is another endpoint in each of these.
+    // Rotate the list, so that every endpoint gets a different index.
     let rotated = [all[1], all[2], all[0]];
     let sticky = |endpoints: &[(&str, bool)], timeout_s: u32| ServiceRule {
         affinity: Affinity::ClientIp { timeout_s },
@@ -316,7 +316,7 @@ fn session_affinity_survives_scaling() {
     let first = (inside(), outside());
     assert!(!sync(sticky(&rotated, 100)).rebuilt);
     assert_eq!((inside(), outside()), first);
-    // So many that all rules are made anew, and a new agent.
+    // Affinity survives table rebuilds, both from adding many endpoints and from an agent restart.
     let many: Vec<String> = (5..30).map(|last| format!("10.42.0.{last}")).collect();
     let many = many.iter().map(|address| (address.as_str(), true));
     let many: Vec<_> = many.chain(rotated).collect();
@@ -326,7 +326,7 @@ fn session_affinity_survives_scaling() {
     let mut sync = |wanted: ServiceRule| two.first.run(|| kernel.sync(&[wanted])).unwrap();
     assert!(sync(sticky(&rotated, 100)).rebuilt);
     assert_eq!((inside(), outside()), first);
-    // Whose endpoint is gone meets another, at once and for good.
+    // A client whose endpoint is removed immediately gets another one and stays with it.
     let address_of = |name: &str| match name {
         "b" => "10.42.0.3",
         "c" => "10.42.0.4",
@@ -339,7 +339,7 @@ fn session_affinity_survives_scaling() {
     assert_ne!(second, first.0);
     sync(sticky(&all, 1));
     assert_eq!(inside(), second);
-    // Who stays away longer than the timeout is drawn anew.
+    // A client that is idle for longer than the timeout gets a new random endpoint.
     let remembered = || {
         let map = ["list", "map", "ip", "trireme", "affinity"];
         let listed = two
@@ -353,7 +353,7 @@ fn session_affinity_survives_scaling() {
         std::thread::yield_now();
     }
     let third = inside();
-    // One draw of three may well be the last one again; forty are not.
+    // One random choice among three may repeat the previous endpoint, but forty will not.
     let changed = (0..40).any(|_| {
         while remembered() {
             std::thread::yield_now();
@@ -387,13 +387,13 @@ fn host_ports_apply_only_to_node_addresses() {
         at_loopback: true,
         ..pod("anywhere", "10.42.0.3")
     };
-    // Of these the node has but one.
+    // The node has only the first of these host IPs.
     let here = ServiceRule {
         host_ips: vec![ip("10.99.0.77"), ip("10.99.0.3")],
         port: 81,
         ..pod("here", "10.42.0.4")
     };
-    // The node alone can reach this.
+    // Only the node itself can reach this host IP.
     let inside = ServiceRule {
         host_ips: vec![ip("127.0.0.1")],
         port: 82,
@@ -414,9 +414,9 @@ fn host_ports_apply_only_to_node_addresses() {
     }
     assert_eq!(seen(&two.outside, "10.99.0.77", 81).0, "c");
     assert!(refused(&two.outside, "10.99.0.2", 81));
-    // Another's address is not taken over, although a pod asks for it.
+    // A `hostIP` that belongs to another host is not intercepted.
     assert_eq!(seen(&two.first.namespace, "10.99.0.3", 81).0, "two");
-    // The pod sees an address that it can answer to.
+    // The connection is SNATed to an address that the pod can reply to.
     let own = ("b".to_owned(), "10.99.0.2".to_owned());
     assert_eq!(seen(&two.first.namespace, "127.0.0.1", 80), own);
     assert_eq!(seen(&two.first.namespace, "127.0.0.1", 82).0, "c");
@@ -462,18 +462,18 @@ fn node_ports_serve_external_clients() {
         assert_eq!(counts.len(), 2, "{node}: {counts:?}");
         assert!(refused(&two.outside, node, 30081));
     }
-    // A node sends on in its own name, also to another node's pod.
+    // The node SNATs node port traffic to its own address, including for pods on other nodes.
     let through_one = |_| call(&two.outside, "10.99.0.2", 30080).unwrap();
     let to_d = (0..60)
         .map(through_one)
         .find(|(name, _)| name == "d")
         .unwrap();
     assert_eq!(to_d.1, "10.99.0.2");
-    // From a pod, from the node itself, and by an external address.
+    // Connect to the node port from a pod and from the node itself, and to an external IP.
     assert_eq!(count(&two.a, "10.99.0.2", 30080, 40).len(), 2);
     assert_eq!(count(&two.first.namespace, "10.99.0.2", 30080, 40).len(), 2);
     assert_eq!(count(&two.a, "203.0.113.7", 80, 40).len(), 2);
-    // Local: only this node's endpoints, which see the client.
+    // `externalTrafficPolicy: Local` uses only local endpoints and preserves the client's address.
     web.external_local = true;
     two.first
         .run(|| at_one.sync(&[at(&web, "10.42.0.0/24")]))
@@ -491,9 +491,9 @@ fn node_ports_serve_external_clients() {
             ("d".into(), "10.99.0.50".into())
         );
     }
-    // The cluster's own address still reaches all.
+    // The cluster IP still reaches all endpoints.
     assert_eq!(count(&two.a, "10.43.0.10", 80, 40).len(), 2);
-    // No endpoint here: dropped, so that load balancers look elsewhere.
+    // Without a local endpoint, packets are dropped so that load balancers try another node.
     web.endpoints
         .retain(|endpoint| endpoint.address == ip("10.42.1.2"));
     two.first
@@ -505,7 +505,7 @@ fn node_ports_serve_external_clients() {
     });
     let error = tried.unwrap().unwrap_err();
     assert_eq!(error.kind(), std::io::ErrorKind::TimedOut);
-    // The node and its pods have nowhere else to look.
+    // The node and its pods cannot try another node, so they reach the remote endpoint.
     for affinity in [Affinity::None, Affinity::ClientIp { timeout_s: 60 }] {
         web.affinity = affinity;
         two.first
@@ -536,7 +536,8 @@ fn service_only_ip_rejects_other_ports() {
         external_ips: vec![pool],
         service_only_ips: vec![pool],
         external_local: true,
-        // The other node's is ready; the one here ends, and still serves whom it may not send on.
+        // The remote endpoint is ready. The local one is terminating, but still serves traffic that must stay on this
+        // node.
         local_only_endpoints: vec![Endpoint {
             address: ip("10.42.0.3"),
             port: 8080,
@@ -545,7 +546,7 @@ fn service_only_ip_rejects_other_ports() {
         ..service("web", "10.43.0.10", &[("10.42.1.2", false)])
     };
     two.first.run(|| kernel.sync(&[web])).unwrap();
-    // As if the node had announced it.
+    // Route the address to the node, as an L2 announcement would.
     let route = ["route", "add", "10.99.0.200/32", "via", "10.99.0.2"];
     let added = run_in(&two.outside, || {
         std::process::Command::new("ip").args(route).status()
@@ -570,7 +571,7 @@ fn udp_flows_follow_endpoint_changes() {
     echo.protocol = Protocol::Udp;
     echo.node_port = Some(30080);
     two.first.run(|| kernel.sync(&[echo.clone()])).unwrap();
-    // One socket, one port: the flow is tracked and would go on for ever.
+    // Each client keeps its source port, so its conntrack entry would never expire.
     let query = |socket: &UdpSocket, to: &str, port: u16| {
         socket.set_read_timeout(Some(IO_TIMEOUT)).unwrap();
         socket.send_to(b"?", (ip(to), port)).unwrap();
@@ -591,7 +592,7 @@ fn udp_flows_follow_endpoint_changes() {
     assert_eq!((report.flushed_flows, report.flush_failed), (2, None));
     assert_eq!(query(&inside, "10.43.0.10", 80), "c");
     assert_eq!(query(&outside, "10.99.0.2", 30080), "c");
-    // Flows to endpoints that stay are kept.
+    // Conntrack entries of remaining endpoints are kept.
     echo.endpoints.push(Endpoint {
         address: ip("10.42.0.3"),
         port: 8080,
@@ -636,7 +637,7 @@ fn one_endpoint_among_thousands_is_cheap_to_change() {
         let report = kernel.sync(&all).unwrap();
         let one = started.elapsed();
         assert_eq!((report.added, report.removed, report.rebuilt), (1, 1, false));
-        // All of them at once, still one netlink transaction.
+        // Changing every Service at once is still a single netlink transaction.
         for service in &mut all {
             service.endpoints[0].port = 9091;
         }

@@ -1,4 +1,4 @@
-//! Services and pods across subnets, behind a router that forwards only the machines' own addresses.
+//! Tests of Services and pods across subnets, behind a router that forwards only the hosts' own addresses.
 
 mod lab;
 
@@ -16,9 +16,9 @@ use trireme_network::{
     PolicyRules, Protocol, ServiceRule, ServiceRules, ServiceRulesConfig, run_in,
 };
 
-/// How long a connection that must fail is given to succeed.
+/// Timeout for connections that are expected to fail.
 const DENIED_TIMEOUT: Duration = Duration::from_millis(200);
-/// Many full-sized segments, which exceed the tunnel's MTU.
+/// Size of a reply with many full-sized segments, which exceed the tunnel's MTU.
 const LARGE_REPLY_BYTES: usize = 200_000;
 
 const ROUTER: &str = "
@@ -171,7 +171,7 @@ impl Subnets {
             .with_ipv6(cidr6(&format!("fd42:0:0:{n}::/64")), cidr6("fd43::/112"))
     }
 
-    /// Writes what the agent writes, and returns the namespace of the node's pod.
+    /// Applies the same routes and rules as the agent, and returns the namespace of the node's pod.
     fn start_node(node: &Node, n: usize) -> PathBuf {
         let both = |ipv4: String, ipv6: String| Addresses::read([&*ipv4, &*ipv6]).unwrap();
         let other = 1 - n;

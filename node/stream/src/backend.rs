@@ -1,4 +1,4 @@
-//! What a session needs of the node.
+//! Backend traits through which streaming sessions start processes and connect to pods.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 pub type Reader = Pin<Box<dyn AsyncRead + Send>>;
 pub type Writer = Pin<Box<dyn AsyncWrite + Send>>;
 
-/// A terminal's size in characters, as clients send it.
+/// A terminal size in characters, in the format that clients send.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 pub struct TerminalSize {
     #[serde(rename = "Width")]
@@ -19,7 +19,7 @@ pub struct TerminalSize {
     pub height: u16,
 }
 
-/// Which streams the client wants.
+/// The streams that the client requested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct StreamOptions {
     pub stdin: bool,
@@ -34,9 +34,8 @@ pub struct StreamOptions {
 pub struct NoStreams;
 
 impl StreamOptions {
-    /// From the query of the API (`stdin`, `stdout`, `stderr`, `tty`) or of the
-    /// kubelet (`input`, `output`, `error`, `tty`). With a terminal there is no
-    /// separate error stream. Errors in Kubernetes' words.
+    /// Parses the query parameters of the API server (`stdin`, `stdout`, `stderr`, `tty`) or the kubelet (`input`,
+    /// `output`, `error`, `tty`). A TTY has no separate stderr. Errors use Kubernetes' messages.
     pub fn from_query(query: &str) -> Result<StreamOptions, NoStreams> {
         let mut options = StreamOptions::default();
         for (name, value) in form_urlencoded::parse(query.as_bytes()) {
@@ -59,29 +58,28 @@ impl StreamOptions {
     }
 }
 
-/// Why the backend could not do it, for the client to read.
+/// A backend failure. The message is shown to the client.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct BackendError(pub String);
 
-/// A process, or an attachment to one. Dropping it means that nobody is
-/// interested any more.
+/// An exec'd process or an attachment to a container. Dropping it tells the backend that the session has ended.
 pub struct Process {
-    /// Shut down when the client closes its standard input.
+    /// The process's stdin. It is shut down when the client closes its own.
     pub stdin: Option<Writer>,
     pub stdout: Option<Reader>,
     pub stderr: Option<Reader>,
-    /// Where new terminal sizes go; sizes are dropped when it is full.
+    /// Channel for terminal resize events. Events are dropped if it is full.
     pub resize: Option<mpsc::Sender<TerminalSize>>,
-    /// The exit code. It may come before the output has been read: the
-    /// session reads what is left.
+    /// Resolves to the exit code. This can happen before all output has been read, in which case the session drains the
+    /// rest.
     pub exit: Pin<Box<dyn Future<Output = Result<i32, BackendError>> + Send>>,
 }
 
-/// Starts the process of an exec, or attaches.
+/// Starts the process for an exec, or attaches to a container.
 pub trait ExecBackend: Send + 'static {
-    /// Called once the client's streams are there. The process's streams need
-    /// not be more than `streams` asks for.
+    /// Starts the process once the client's streams are open. It only needs to provide the streams requested in
+    /// `streams`.
     fn start(
         self,
         streams: StreamOptions,

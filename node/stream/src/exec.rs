@@ -1,4 +1,4 @@
-//! Exec and attach.
+//! Exec and attach sessions (the Kubernetes remote command protocol).
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -23,19 +23,18 @@ use crate::{
     websocket,
 };
 
-/// Read from the process at once; kubectl copies in pieces of this size too.
+/// Maximum size of one read from the process, the same as kubectl's copy buffer.
 const CHUNK_BYTES: usize = 32 * 1024;
 
-/// A process has ended, but something it left behind holds its output open:
-/// how long to wait for more of it.
+/// How long to wait for more output after the process has exited, if a child still holds its output open.
 const OUTPUT_IDLE_AFTER_EXIT: Duration = Duration::from_secs(2);
-/// How long a process may go on with what it was sent when its client has gone; then it is ended, as nobody else would.
+/// How long a process may keep consuming its input after the client disconnects, before it is terminated.
 pub(crate) const DISCONNECT_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
-/// How long the client's streams may take to arrive, as in the kubelet.
+/// Timeout for the client to open its streams, as in the kubelet.
 const STREAM_CREATION_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Terminal sizes are a few bytes of JSON: a longer one is none.
+/// Maximum size of a resize message. Valid ones are a few bytes of JSON.
 const MAX_RESIZE_BYTES: usize = 4096;
 
 const SPDY_PROTOCOLS: &[&str] = &[
@@ -46,7 +45,7 @@ const SPDY_PROTOCOLS: &[&str] = &[
     "",
 ];
 
-/// A session's streams, whatever carries them.
+/// A session's streams, independent of the transport.
 pub(crate) struct Channels {
     pub stdin: Option<mpsc::Receiver<Bytes>>,
     pub resize: Option<mpsc::Receiver<Bytes>>,
@@ -54,13 +53,12 @@ pub(crate) struct Channels {
     pub stderr: Option<Outgoing>,
     pub error: Option<Outgoing>,
     pub status_format: StatusFormat,
-    /// Cancelled when the client is gone.
+    /// Cancelled when the client disconnects.
     pub disconnected: CancellationToken,
 }
 
-/// Answers an exec or attach request: the upgrade's response, and a session
-/// owned by `sessions` that starts `backend` once the client's streams are
-/// there. Anything but a well-formed upgrade is refused.
+/// Handles an exec or attach request. Returns the upgrade response and spawns a session in `sessions`, which starts
+/// `backend` once the client's streams are open. Requests that are not valid upgrades are rejected.
 pub fn serve_exec<B, E: ExecBackend>(
     mut request: Request<B>,
     options: StreamOptions,
@@ -124,7 +122,7 @@ where
     } else {
         StatusFormat::Text
     };
-    // Terminal sizes came with version 3.
+    // Resize streams were added in protocol v3.
     let resizes = options.tty && !matches!(protocol, "" | "channel.k8s.io" | "v2.channel.k8s.io");
     let (connection, driver) = spdy::Connection::serve(io);
     let session = async move {
@@ -136,7 +134,7 @@ where
         .await
         {
             Ok(Some(channels)) => {
-                // Streams nobody asked for are refused while it runs.
+                // Reset any additional streams that the client opens during the session.
                 let reset_extra_streams = async {
                     while let Some(stream) = connection.accept().await {
                         stream.sender.reset().await;
@@ -199,8 +197,8 @@ async fn collect_streams(
     Some(channels)
 }
 
-/// Runs the process between the streams; returns when the outcome has been
-/// sent or the client is gone.
+/// Starts the process and copies its streams. Returns when the exit status has been sent or the client has
+/// disconnected.
 pub(crate) async fn run<E: ExecBackend>(
     mut channels: Channels,
     options: StreamOptions,
@@ -257,7 +255,7 @@ pub(crate) async fn run<E: ExecBackend>(
     let outcome = tokio::select! {
         outcome = &mut outcome => outcome,
         () = disconnected.cancelled() => {
-            // What the client has sent before it went is still for the process, which then has the end of its input.
+            // Deliver the input that the client sent before disconnecting, followed by EOF.
             if has_stdin {
                 let _ = timeout(DISCONNECT_GRACE_PERIOD, outcome).await;
             }
@@ -286,8 +284,7 @@ async fn pump_in(from: Option<mpsc::Receiver<Bytes>>, to: Option<Writer>) {
             to.flush().await
         };
         if written.await.is_err() {
-            // The process does not read any more; what still comes is dropped
-            // with the receiver.
+            // The process closed its stdin. Returning drops the receiver, which discards further input.
             return;
         }
     }
@@ -326,8 +323,7 @@ async fn pump_sizes(from: Option<mpsc::Receiver<Bytes>>, to: Option<mpsc::Sender
             buffer.drain(..read);
         }
         if let Some(size) = newest {
-            // A full queue holds newer sizes than the terminal has seen; the
-            // next one corrects it.
+            // If the queue is full, drop this size. The next resize event corrects the terminal.
             let _ = to.try_send(size);
         }
     }
@@ -343,7 +339,7 @@ async fn pump_out(from: Option<Reader>, to: Option<&Outgoing>, progress: &Atomic
             .read_buf(&mut buffer)
             .await
         {
-            // A terminal's end reads as an error (EIO).
+            // A PTY reports EOF as an error (`EIO`).
             Ok(0) | Err(_) => return,
             Ok(read) => progress.fetch_add(read as u64, Ordering::Relaxed),
         };

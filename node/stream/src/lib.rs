@@ -1,22 +1,19 @@
-//! The node's side of `kubectl exec`, `attach` and `port-forward`, and of the API's `proxy` subresources.
+//! The node's streaming server for `kubectl exec`, `attach` and `port-forward`, and for the API's `proxy` subresources.
 //!
-//! In: an HTTP request that asks for an upgrade, and a backend that starts a
-//! process or opens a connection. Out: the upgrade's response, and a session
-//! that lives until its process has ended or its client is gone.
+//! The input is an HTTP upgrade request and a backend that starts a process or opens a connection. The output is the
+//! upgrade response and a session that runs until the process exits or the client disconnects.
 //!
-//! Spoken: WebSocket with `v5.channel.k8s.io`, `v4.channel.k8s.io`, their base64
-//! form and the nameless first version; SPDY/3.1 with `v4.channel.k8s.io` down
-//! to `channel.k8s.io`; port-forward over SPDY, also tunnelled in a WebSocket,
-//! and over the channels of a WebSocket.
+//! Supported protocols:
+//! - WebSocket with `v5.channel.k8s.io`, `v4.channel.k8s.io`, the base64 variants, and the unnamed first version.
+//! - SPDY/3.1 with `channel.k8s.io` through `v4.channel.k8s.io`.
+//! - Port forwarding over SPDY, over SPDY tunneled in a WebSocket, and over WebSocket channels.
 //!
-//! Invariants
-//! - Every session is owned by a [`Sessions`], which ends and awaits them.
-//! - Nothing is buffered without bound: a slow reader stops its writer.
-//! - A client that vanishes drops the process's handles, by which the backend
-//!   learns of it.
+//! Invariants:
+//! - Every session is owned by a [`Sessions`], which can cancel and await it.
+//! - All buffers are bounded, so a slow reader applies backpressure to its writer.
+//! - When a client disconnects, the process's handles are dropped, which notifies the backend.
 //!
-//! Not here: who may do this (the API server), what a container is (the
-//! runtime), logs (plain HTTP).
+//! Out of scope: authorization (the API server), containers (the runtime), and logs over plain HTTP.
 
 #![forbid(unsafe_code)]
 
@@ -45,5 +42,5 @@ pub use port_forward::{PortForwardOptions, serve_port_forward};
 pub use sessions::Sessions;
 pub use tunnel::serve_tunnel;
 
-/// The response's body: short text, or nothing where the upgrade succeeds.
+/// The response body: a short error message, or empty if the upgrade succeeds.
 pub type Body = http_body_util::Full<bytes::Bytes>;

@@ -1,15 +1,15 @@
-//! Whether the other side still says something.
+//! Tracks when a peer was last active, to decide when a closing connection can be dropped.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// After our last word: whoever still reads what is on its way sends pings or windows more often than this. To close before
-/// he has read it all would take the rest from him.
+/// Idle timeout while closing. A peer that is still reading buffered data sends pings or window updates more often than
+/// this. Closing earlier would lose the data that it has not read.
 const CLOSE_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// When the other side was last heard.
+/// The time of the last message received from the peer.
 pub(crate) struct Liveness {
     start: Instant,
     last_ms: AtomicU64,
@@ -25,13 +25,13 @@ impl Default for Liveness {
 }
 
 impl Liveness {
-    /// It has just said something.
+    /// Records that a message was just received.
     pub fn record_activity(&self) {
         let now_ms = self.start.elapsed().as_millis() as u64;
         self.last_ms.store(now_ms, Ordering::Relaxed);
     }
 
-    /// Waits for the other side to end, as long as it says something now and then.
+    /// Waits for `end` to complete, or until the peer has been idle for `CLOSE_IDLE_TIMEOUT`.
     pub async fn until_idle(&self, end: impl Future<Output = ()>) {
         self.record_activity();
         let idle = async {

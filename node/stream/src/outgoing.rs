@@ -1,4 +1,4 @@
-//! One of a session's streams towards the client, whatever carries it.
+//! A session's stream to the client, over either WebSocket or SPDY.
 
 use base64::Engine as _;
 use bytes::{BufMut, Bytes, BytesMut};
@@ -7,12 +7,12 @@ use tokio_tungstenite::tungstenite::{Message, Utf8Bytes};
 
 use crate::spdy::StreamSender;
 
-/// The client is gone, or does not want the stream any more.
+/// The client disconnected or reset the stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct StreamClosed;
 
 pub(crate) enum Outgoing {
-    /// Messages that begin with the channel's number.
+    /// A WebSocket channel, whose messages are prefixed with the channel number.
     Channel {
         number: u8,
         base64: bool,
@@ -54,8 +54,7 @@ impl Outgoing {
         }
     }
 
-    /// Says that nothing more comes. WebSocket channels have no such word:
-    /// they end with the connection.
+    /// Signals the end of the stream. This does nothing for WebSocket channels, which only end with the connection.
     pub async fn finish(&self) {
         if let Outgoing::Spdy(stream) = self {
             stream.finish().await;

@@ -1,4 +1,4 @@
-//! What a container wrote, over WebSocket: a message for each piece.
+//! Streams container logs over WebSocket, with one message per chunk.
 
 use base64::Engine as _;
 use bytes::Bytes;
@@ -22,7 +22,8 @@ use crate::upgrade::{
 const BASE64: &str = "base64.binary.k8s.io";
 const PROTOCOLS: &[&str] = &["binary.k8s.io", BASE64, ""];
 
-/// Joins the client to `pieces`: the upgrade's response, and a session that ends with either side.
+/// Streams `chunks` to the client. Returns the upgrade response and spawns a session that runs until either side
+/// closes.
 pub fn serve_output<B>(
     mut request: Request<B>,
     chunks: mpsc::Receiver<Bytes>,
@@ -79,7 +80,7 @@ where
         };
         let _ = sink.send(Message::Close(Some(frame))).await;
     };
-    // Nothing is said there but that the client leaves.
+    // Read from the client only to detect that it has disconnected.
     let disconnected = async { while let Some(Ok(_)) = source.next().await {} };
     tokio::select! {
         () = writing => {}

@@ -1,4 +1,4 @@
-//! Port-forward: pairs of SPDY streams or of a WebSocket's channels, one for data and one for an error.
+//! Port forwarding. Each connection uses a pair of SPDY streams or WebSocket channels: one for data and one for errors.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -29,19 +29,20 @@ const SPDY_PROTOCOLS: &[&str] = &["portforward.k8s.io"];
 const TUNNEL: &str = "SPDY/3.1+portforward.k8s.io";
 const WEBSOCKET_PROTOCOLS: &[&str] = &[TUNNEL, "v4.channel.k8s.io", "v4.base64.channel.k8s.io", ""];
 
-/// Ports over the channels of one WebSocket, two channels each: the base64 form has characters for so many.
+/// Maximum ports per WebSocket. Each needs two channels, and the base64 protocol has a limited number of channel
+/// characters.
 const MAX_PORTS: usize = 40;
 
-/// How long one stream of a pair waits for the other, as in the kubelet.
+/// Timeout for the second stream of a pair to arrive, as in the kubelet.
 const PAIR_TIMEOUT: Duration = Duration::from_secs(30);
-/// Pairs half made at once; a client makes its pairs one after another.
+/// Maximum number of incomplete stream pairs. Clients create their pairs one at a time.
 const MAX_UNPAIRED: usize = 64;
 const CHUNK_BYTES: usize = 32 * 1024;
 /// How long a connection whose pod does not read may block the other connections of its session before it is closed.
 /// Kubernetes clients have no per-stream flow control, so the session can only wait for that connection or drop it.
 const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What error messages name.
+/// Identifies the pod in error messages.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PortForwardOptions {
     /// The pod's name and namespace, as `name_namespace`.
@@ -49,8 +50,8 @@ pub struct PortForwardOptions {
     pub uid: String,
 }
 
-/// Answers a port-forward request: the upgrade's response, and a session owned
-/// by `sessions` in which the client opens as many connections as it likes.
+/// Handles a port-forward request. Returns the upgrade response and spawns a session in `sessions`, in which the client
+/// can open multiple connections.
 pub fn serve_port_forward<B, P: PortForwardBackend>(
     mut request: Request<B>,
     options: PortForwardOptions,
@@ -69,7 +70,7 @@ pub fn serve_port_forward<B, P: PortForwardBackend>(
         Transport::Spdy => (upgrade::STREAM_PROTOCOL, SPDY_PROTOCOLS),
     };
     let offered: Vec<&str> = header_values(request.headers(), &header).collect();
-    // Clients of SPDY may leave the version out.
+    // SPDY clients may omit the protocol version.
     let negotiated = match (transport, offered.is_empty()) {
         (Transport::Spdy, true) => Some(SPDY_PROTOCOLS[0]),
         _ => negotiate(&offered, supported),
@@ -113,7 +114,7 @@ pub fn serve_port_forward<B, P: PortForwardBackend>(
     response
 }
 
-/// The ports that a query names, as the API (`ports`) or as the kubelet (`port`) is asked.
+/// Parses the ports from the API server's (`ports`) or the kubelet's (`port`) query parameter.
 fn ports(query: &str) -> Result<Vec<u16>, String> {
     let mut ports = Vec::new();
     let pairs = form_urlencoded::parse(query.as_bytes());
@@ -133,7 +134,7 @@ fn ports(query: &str) -> Result<Vec<u16>, String> {
     }
 }
 
-/// One connection to each of the ports, until all have ended.
+/// Forwards one connection to each port over WebSocket channels, until all have closed.
 async fn serve_channels<Io, P>(
     io: Io,
     protocol: &str,
@@ -159,13 +160,13 @@ async fn serve_channels<Io, P>(
         let open = TaskTracker::new();
         let mut forwards = Vec::new();
         for pair in pairs {
-            // Each channel begins with the port that it is for.
+            // The first message on each channel is its port number.
             let port = Bytes::copy_from_slice(&pair.port.to_le_bytes());
             let _ = pair.data.send(port.clone()).await;
             let _ = pair.error.send(port).await;
             forwards.push(forward(pair, &backend, &options, &open));
         }
-        // What the client has sent before it went is still for the pod.
+        // After a disconnect, allow time to deliver the data that the client has already sent.
         let grace_expired = async {
             disconnected.cancelled().await;
             tokio::time::sleep(DISCONNECT_GRACE_PERIOD).await;
@@ -187,7 +188,7 @@ where
     let session = async move {
         let backend = Arc::new(backend);
         let options = Arc::new(options);
-        // Owns the forwarded connections: they end with the session.
+        // Owns the forwarding tasks, so that they are aborted with the session.
         let mut forwards = JoinSet::new();
         let open = TaskTracker::new();
         let mut unpaired = Unpaired::default();
@@ -238,7 +239,7 @@ struct Pair {
 
 #[derive(Default)]
 struct Unpaired {
-    /// Request → port, since when, data stream, error stream.
+    /// Incomplete pairs by request ID: port, arrival time, data stream and error stream.
     waiting: BTreeMap<String, (u16, Instant, Option<spdy::Stream>, Option<spdy::Stream>)>,
 }
 
@@ -261,8 +262,7 @@ impl Unpaired {
         else {
             return Added::Rejected("the port header is missing or invalid");
         };
-        // Old clients send no identifier: their data stream follows its error
-        // stream, two numbers later.
+        // Old clients send no request ID. Their data stream's ID is that of its error stream plus two.
         let request = match stream.header("requestID") {
             Some(request) => request.to_owned(),
             None if kind == "error" => stream.id().to_string(),
@@ -333,7 +333,7 @@ async fn copy_to_pod(
                 Ok(Ok(0)) => return Err(io::ErrorKind::WriteZero.into()),
                 Ok(Ok(_)) => {}
                 Ok(Err(error)) => return Err(error),
-                // The session's reader waits only for a full queue.
+                // The connection only blocks the session's reader if its queue is full.
                 Err(_) if input.capacity() == 0 && open.len() > 1 => {
                     let cause = format!(
                         "the pod read no data for {} s, which blocked the session's other connections",
@@ -386,7 +386,7 @@ async fn forward<P: PortForwardBackend>(
                 io::Result::Ok(())
             };
             tokio::pin!(inward, outward);
-            // The pod's end ends it; the client's half close does not.
+            // The connection ends when the pod closes it. A half-close from the client does not end it.
             let result = tokio::select! {
                 result = &mut outward => result,
                 result = &mut inward => match result {

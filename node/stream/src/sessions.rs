@@ -1,14 +1,15 @@
+//! Tracks the node's running streaming sessions and limits their number.
+
 use std::future::Future;
 use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// Sessions of one node at once: each takes a few tasks and up to about a
-/// mebibyte of buffers.
+/// Maximum concurrent sessions per node. Each uses a few tasks and up to about 1 MiB of buffers.
 const MAX_SESSIONS: usize = 512;
 
-/// Owns the running sessions. Clones share them.
+/// Owns the running sessions. Clones share the same set.
 #[derive(Debug, Clone, Default)]
 pub struct Sessions {
     tracker: Arc<TaskTracker>,
@@ -42,7 +43,7 @@ impl Sessions {
         });
     }
 
-    /// Ends all sessions and waits until they have.
+    /// Cancels all sessions and waits for them to finish.
     pub async fn shutdown(&self) {
         self.stop.cancel();
         self.tracker.close();

@@ -1,16 +1,16 @@
-//! How a session tells its client the outcome, on the error stream.
+//! Encodes the exit status that a session sends on its error stream.
 
 use bytes::Bytes;
 use serde_json::json;
 
 use crate::BackendError;
 
-/// How an outcome is written.
+/// The wire format of the exit status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StatusFormat {
-    /// `metav1.Status` as JSON, since version 4.
+    /// A JSON `metav1.Status`, used by protocol v4 and later.
     Json,
-    /// Text, and nothing for success.
+    /// A plain-text error message, or nothing on success.
     Text,
 }
 

@@ -1,4 +1,4 @@
-//! One connection carried as it is, for the API's `proxy` subresources.
+//! Raw TCP tunnel for the API's `proxy` subresources.
 
 use http::{HeaderValue, Request, Response, StatusCode, header};
 use hyper_util::rt::TokioIo;
@@ -7,10 +7,11 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use crate::sessions::Sessions;
 use crate::{Body, upgrade};
 
-/// What a request names in `Upgrade`.
+/// The protocol name in the request's `Upgrade` header.
 const PROTOCOL: &str = "tcp";
 
-/// Joins the client to `stream`: the upgrade's response, and a session that ends with either side.
+/// Connects the client to `stream`. Returns the upgrade response and spawns a session that copies data in both
+/// directions until the connection closes.
 pub fn serve_tunnel<B, S>(
     mut request: Request<B>,
     mut stream: S,

@@ -1,4 +1,4 @@
-//! The HTTP side of an upgrade.
+//! HTTP upgrade handshake and subprotocol negotiation.
 
 use base64::Engine as _;
 use bytes::Bytes;
@@ -22,7 +22,7 @@ pub(crate) enum Transport {
     Spdy,
 }
 
-/// What the request asks to be upgraded to.
+/// Returns the transport that the request wants to upgrade to, or a 400 response.
 pub(crate) fn transport(headers: &HeaderMap) -> Result<Transport, Response<Body>> {
     let connection =
         header_values(headers, &CONNECTION).any(|word| word.eq_ignore_ascii_case("upgrade"));
@@ -41,7 +41,7 @@ pub(crate) fn transport(headers: &HeaderMap) -> Result<Transport, Response<Body>
     ))
 }
 
-/// The words of a comma-separated header, over all its lines.
+/// Returns the comma-separated values of all headers named `name`.
 pub(crate) fn header_values<'a>(
     headers: &'a HeaderMap,
     name: &HeaderName,
@@ -55,8 +55,8 @@ pub(crate) fn header_values<'a>(
         .filter(|word| !word.is_empty())
 }
 
-/// The first of the client's protocols that is `known`. A client that names
-/// none speaks the first version, whose name is empty.
+/// Returns the client's first protocol that is in `supported`. A client that offers none gets the first version, whose
+/// name is empty.
 pub(crate) fn negotiate<'k>(offered: &[&str], supported: &[&'k str]) -> Option<&'k str> {
     if offered.is_empty() {
         return supported.iter().copied().find(|name| name.is_empty());
@@ -122,7 +122,7 @@ fn switching(to: &'static str) -> Response<Body> {
     response
 }
 
-/// No protocol in common.
+/// Returns the error response for a client that offers no supported protocol.
 pub(crate) fn reject_protocol(
     transport: Transport,
     offered: &[&str],
@@ -145,7 +145,7 @@ pub(crate) fn reject_protocol(
     }
 }
 
-/// A refusal as a Kubernetes Status.
+/// Returns an error response with a Kubernetes `Status` body.
 pub(crate) fn error_response(code: StatusCode, reason: &str, message: &str) -> Response<Body> {
     let status = serde_json::json!({
         "kind": "Status",

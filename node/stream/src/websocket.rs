@@ -1,4 +1,4 @@
-//! Sessions over WebSocket.
+//! WebSocket transport for streaming sessions: channel multiplexing and SPDY tunneling.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,7 @@ use crate::outgoing::Outgoing;
 use crate::status::StatusFormat;
 use crate::{ExecBackend, StreamOptions};
 
-/// In the order that says nothing: the client's order decides.
+/// Supported exec subprotocols. Their order is irrelevant, because the client's preference decides.
 pub(crate) const EXEC_PROTOCOLS: &[&str] = &[
     "v5.channel.k8s.io",
     "v4.channel.k8s.io",
@@ -34,24 +34,23 @@ const STDOUT: u8 = 1;
 const STDERR: u8 = 2;
 const ERROR: u8 = 3;
 const RESIZE: u8 = 4;
-/// Version 5: the client closes the channel whose number follows.
+/// The v5 close signal. The next byte is the number of the channel that the client closes.
 const CLOSE: u8 = 255;
 
-/// Messages towards the client that wait at once, of 32 KiB each at most.
+/// Capacity of the outgoing message queue. Each message is at most 32 KiB.
 const QUEUED_MESSAGES: usize = 16;
-/// Pieces of input that wait for the process at once.
+/// Capacity of each channel's input queue.
 const QUEUED_INPUT: usize = 16;
-/// One message of a client may be its whole input; more than this ends the
-/// connection.
+/// Maximum size of a client message, which may contain its entire input. A larger message closes the connection.
 const MAX_MESSAGE_BYTES: usize = 16 * 1024 * 1024;
-/// Between the SPDY session and its WebSocket.
+/// Buffer size between a tunneled SPDY session and its WebSocket.
 const TUNNEL_BYTES: usize = 64 * 1024;
 
 fn configuration() -> WebSocketConfig {
     WebSocketConfig::default()
         .max_message_size(Some(MAX_MESSAGE_BYTES))
         .max_frame_size(Some(MAX_MESSAGE_BYTES))
-        // Terminal output has to leave at once.
+        // Disable write buffering, so that terminal output is sent immediately.
         .write_buffer_size(0)
 }
 
@@ -76,7 +75,7 @@ where
         disconnected: wire.disconnected(),
     };
     let session = async move {
-        // Clients wait for a first message: it says that the streams are there.
+        // Send an empty first message, which clients wait for as the signal that the streams are ready.
         let first = [&channels.stdout, &channels.stderr, &channels.error]
             .into_iter()
             .flatten()
@@ -89,10 +88,10 @@ where
     wire.drive(io, session).await;
 }
 
-/// Numbered channels in one WebSocket: each message begins with the number of its own.
+/// Multiplexes numbered channels over one WebSocket. Each message starts with its channel number.
 pub(crate) struct Multiplex {
     base64: bool,
-    /// The client can end single channels.
+    /// True if the client can close individual channels (protocol v5).
     supports_close: bool,
     inputs: BTreeMap<u8, mpsc::Sender<Bytes>>,
     messages: mpsc::Sender<Message>,
@@ -113,7 +112,7 @@ impl Multiplex {
         }
     }
 
-    /// What the client sends on a channel.
+    /// Returns the receiver for data that the client sends on a channel.
     pub fn incoming(&mut self, number: u8) -> mpsc::Receiver<Bytes> {
         let (sender, receiver) = mpsc::channel(QUEUED_INPUT);
         self.inputs.insert(number, sender);
@@ -128,12 +127,12 @@ impl Multiplex {
         }
     }
 
-    /// Cancelled when the client is gone.
+    /// Returns a token that is cancelled when the client disconnects.
     pub fn disconnected(&self) -> CancellationToken {
         self.disconnected.clone()
     }
 
-    /// Carries the channels until `session`, which has their ends, is over.
+    /// Drives the WebSocket until `session`, which owns the channel endpoints, completes.
     pub async fn drive<Io>(self, io: Io, session: impl Future<Output = ()>)
     where
         Io: AsyncRead + AsyncWrite + Unpin + Send,
@@ -158,7 +157,7 @@ impl Multiplex {
                     return;
                 }
             }
-            // All senders are gone: the session is over.
+            // All senders were dropped, so the session has ended.
             let frame = CloseFrame {
                 code: CloseCode::Normal,
                 reason: "".into(),
@@ -187,7 +186,7 @@ impl Multiplex {
                     inputs.remove(&number);
                 }
             }
-            // Each reader has the end of its input after all that came.
+            // Dropping the senders gives each receiver EOF after its queued data.
             inputs.clear();
             disconnected.cancel();
         };
@@ -195,7 +194,7 @@ impl Multiplex {
         let work = async { tokio::join!(session, writer) };
         tokio::pin!(work);
         tokio::select! {
-            // The client is gone; the session notices by its token.
+            // The client disconnected. The session detects this through its cancellation token.
             () = &mut reader => { work.await; }
             _ = &mut work => liveness.until_idle(reader).await,
         }
@@ -217,8 +216,8 @@ fn split_channel(mut data: Bytes, base64: bool) -> Option<(u8, Bytes)> {
     Some((number, Bytes::from(decoded)))
 }
 
-/// A byte stream inside binary messages: the returned stream is the inner
-/// one; the future carries it and ends with either side.
+/// Tunnels a byte stream through binary WebSocket messages. Returns the inner stream and a future that drives the
+/// tunnel until either side closes.
 pub(crate) fn tunnel<Io>(io: Io) -> (DuplexStream, impl Future<Output = ()>)
 where
     Io: AsyncRead + AsyncWrite + Unpin + Send,

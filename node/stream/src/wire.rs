@@ -1,11 +1,11 @@
-//! The protocols without HTTP's upgrade before them, for tests that bring bytes of their own.
+//! Protocol entry points without the HTTP upgrade, for tests that supply raw bytes.
 
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::spdy::Connection;
 use crate::{ExecBackend, StreamOptions, spdy, websocket};
 
-/// Serves SPDY until the client has gone; each stream gets back what it sends.
+/// Serves SPDY until the client disconnects, echoing the data of every stream.
 pub async fn spdy_echo<Io>(io: Io)
 where
     Io: AsyncRead + AsyncWrite + Send,
@@ -32,12 +32,12 @@ where
     tokio::join!(driver, echo);
 }
 
-/// Reads header blocks, one after the other of one compressed stream, up to the first that is refused; how many.
+/// Decodes consecutive header blocks of one zlib stream and returns how many succeed before the first error.
 pub fn spdy_headers(blocks: &[&[u8]]) -> usize {
     spdy::read_headers(blocks)
 }
 
-/// Serves exec over a WebSocket whose handshake is done.
+/// Serves exec over a WebSocket whose handshake has completed.
 pub async fn exec_websocket<Io, E>(io: Io, protocol: &str, options: StreamOptions, backend: E)
 where
     Io: AsyncRead + AsyncWrite + Unpin + Send,

@@ -1,7 +1,7 @@
-//! The oracle: real kubectl against an API that knows one pod.
+//! Compatibility tests that run real kubectl against a fake API server with one pod.
 //!
-//! `TRIREME_KUBECTL` names more binaries, separated by colons, besides the one
-//! on the path; without any the tests say so and pass.
+//! They use the `kubectl` on `PATH` and any binaries in the colon-separated `TRIREME_KUBECTL`. If there are none, the
+//! tests print a skip message and pass.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -24,7 +24,7 @@ use trireme_stream::{
     StreamOptions, TerminalSize, serve_exec, serve_port_forward,
 };
 
-/// Runs a command of this machine.
+/// An exec backend that runs the command on the host.
 struct Shell {
     command: Vec<String>,
     sizes: Arc<Mutex<Vec<TerminalSize>>>,
@@ -71,7 +71,7 @@ impl ExecBackend for Shell {
     }
 }
 
-/// Port 8080 echoes until the client's end closes; the others are shut.
+/// A port-forward backend that echoes on port 8080 until the client closes. Other ports refuse connections.
 struct Echo;
 
 impl PortForwardBackend for Echo {
@@ -222,8 +222,8 @@ impl Api {
         command
     }
 
-    /// Until kubectl is in step: up to 1.32 it may read before it has made its streams, and says that it throws away
-    /// what it read.
+    /// Runs kubectl, retrying on a client race: up to version 1.32, it may read before creating its streams and then
+    /// logs that it discarded the data.
     fn run(&self, client: &Client, arguments: &[&str], input: &[u8]) -> Output {
         loop {
             let output = self.run_once(client, arguments, input);
@@ -250,7 +250,7 @@ impl Api {
         })
     }
 
-    /// Waits until every session has ended by itself.
+    /// Waits until every session has finished by itself.
     fn wait_for_sessions(&self) {
         let deadline = Instant::now() + Duration::from_secs(20);
         while !self.sessions.is_empty() {
@@ -267,7 +267,7 @@ impl Api {
 #[derive(Debug, Clone)]
 struct Client {
     binary: PathBuf,
-    /// Newer versions use them, unless told not to; older ones only SPDY.
+    /// True to use WebSockets, the default in newer kubectl versions. Older ones only support SPDY.
     websockets: bool,
 }
 
@@ -349,7 +349,7 @@ fn exec_streams_large_data_both_ways() {
             output.stdout.len(),
             input.len()
         );
-        // A process that does not read to the end of its input.
+        // The process exits without reading all of its input.
         let output = api.run(
             &client,
             &["exec", "-i", "p", "--", "head", "-c", "5"],
@@ -385,7 +385,7 @@ fn terminal_size_is_reported() {
             return;
         };
         let mut stdin = child.stdin.take().unwrap();
-        // Typed once the terminal has told its size.
+        // Send input only after the terminal size has been received.
         let deadline = Instant::now() + Duration::from_secs(20);
         while !api.sizes.lock().unwrap().contains(&TerminalSize {
             width: 99,
@@ -422,7 +422,7 @@ fn client_disconnect_kills_process() {
         let read = child.stdout.as_mut().unwrap().read(&mut pid).unwrap();
         let pid = String::from_utf8_lossy(&pid[..read]).trim().to_owned();
         assert!(std::fs::exists(format!("/proc/{pid}")).unwrap());
-        // timeout(1) passes the signal on.
+        // `timeout(1)` forwards the signal to kubectl.
         assert!(
             Command::new("kill")
                 .arg(child.id().to_string())
@@ -469,7 +469,7 @@ fn ports_are_forwarded() {
             }
         };
         let (open, closed) = (local("8080"), local("9090"));
-        // Several connections at once, each with more than any window.
+        // Use several concurrent connections, each with more data than any flow control window.
         std::thread::scope(|scope| {
             for index in 0..3u8 {
                 let client = &client;
@@ -504,7 +504,7 @@ fn ports_are_forwarded() {
         while !message.contains("error forwarding port 9090 to pod p_default, uid u: dial tcp4 127.0.0.1:9090: connect: connection refused") {
             assert!(std::io::BufRead::read_line(&mut stderr, &mut message).unwrap() > 0, "{client:?}: {message}");
         }
-        // Newer versions end at the first error, older ones go on.
+        // Newer kubectl versions exit at the first error, but older ones must be killed.
         let _ = Command::new("kill").arg(child.id().to_string()).status();
         child.wait().unwrap();
         api.wait_for_sessions();

@@ -1,12 +1,11 @@
-//! Which host a request goes to: Envoy's balancers over priorities, places and subsets.
+//! Load balancing: Envoy's host selection across priorities, localities and subsets.
 //!
-//! **In:** the cluster's members, their health (what the control plane says and what outlier
-//! detection knows), and for a request its hash, labels and the hosts already tried. **Out:** a
-//! host. Source of the algorithms: Envoy's `load_balancing_policies`, and for rings ketama, for
-//! tables Google's Maglev paper.
+//! Inputs: the cluster's hosts and their health (from the control plane and from outlier detection), and each request's
+//! hash, subset labels and previously attempted hosts. Output: a host. The algorithms follow Envoy's
+//! `load_balancing_policies`, ketama for ring hash, and Google's Maglev paper.
 //!
-//! A balancer is rebuilt when its hosts' health changes and not otherwise; choosing takes one
-//! lock and, but for rings, no search.
+//! A balancer is rebuilt only when the health of its hosts changes. Selecting a host takes one lock and, except for
+//! ring hash, no search.
 
 mod balancer;
 mod edf;
@@ -29,32 +28,33 @@ pub use subsets::Subsets;
 use crate::config::{LbPolicy, SlowStart};
 use crate::upstream::Host;
 
-/// What a choice depends on.
+/// The per-request inputs of host selection, like Envoy's `LoadBalancerContext`.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LbContext<'a> {
-    /// The request's hash; none draws at random where a hash is needed.
+    /// The request's hash. If it is `None`, hash-based policies use a random value.
     pub hash: Option<u64>,
     /// Labels that the host must have, sorted by key.
     pub labels: &'a [(Arc<str>, Arc<str>)],
     /// The connection's original destination.
     pub destination: Option<SocketAddr>,
-    /// Hosts already tried.
+    /// Hosts that earlier attempts of this request used.
     pub tried: &'a [Arc<Host>],
-    /// Whether those are avoided.
+    /// Whether to avoid the hosts in `tried` (the `previous_hosts` retry predicate).
     pub avoid_tried: bool,
-    /// Whether canary hosts (label `canary` is `true`) are avoided.
+    /// Whether to avoid canary hosts, whose `canary` label is `true`.
     pub omit_canary: bool,
-    /// How often another host is drawn when one is to be avoided.
+    /// Maximum number of times that selection is repeated when it returns a host to avoid.
     pub max_reselections: u32,
-    /// Whether priorities already tried are avoided, looked at anew after this many attempts.
+    /// If set, previously attempted priorities are avoided, and that set is updated after every this many attempts
+    /// (`previous_priorities`).
     pub avoid_priorities_every: Option<u32>,
 }
 
 impl LbContext<'_> {
-    /// Whether `host` is to be avoided.
+    /// Returns true if a retry host predicate rejects `host`.
     #[must_use]
     pub fn avoids(&self, host: &Arc<Host>) -> bool {
-        // One that left and came back is the same to whoever has asked it.
+        // Compare addresses, because a host that was removed and added again is still the same endpoint.
         let is_same = |other: &Arc<Host>| other.address == host.address;
         let tried = self.avoid_tried
             && !crate::planted::is_enabled(crate::planted::Bug::RetrySameHost)
@@ -63,7 +63,7 @@ impl LbContext<'_> {
     }
 }
 
-/// The slow start of a policy.
+/// Returns the slow start configuration of a policy.
 pub(crate) fn slow_start(policy: &LbPolicy) -> Option<&SlowStart> {
     match policy {
         LbPolicy::RoundRobin { slow_start } => slow_start.as_ref(),
@@ -72,7 +72,7 @@ pub(crate) fn slow_start(policy: &LbPolicy) -> Option<&SlowStart> {
     }
 }
 
-/// Whether a policy looks at hosts' ages.
+/// Returns true if the policy uses slow start, and therefore depends on the age of hosts.
 #[must_use]
 pub fn has_slow_start(policy: &LbPolicy) -> bool {
     slow_start(policy).is_some()

@@ -1,9 +1,8 @@
-//! Circuit breakers: limits of connections, waiting requests, requests and retries, each priority
-//! its own. A limit admits while current < max (Envoy's `ResourceLimit`).
+//! Circuit breakers: per-priority limits on connections, pending requests, active requests and retries. A limit admits
+//! while current < max, like Envoy's `ResourceLimit`.
 //!
-//! What was admitted is a [`Permit`]; dropping it gives the place back, so that no path, cancelled
-//! or failed, can keep one. Counters are atomic: workers share one breaker a cluster, and
-//! together never pass a limit.
+//! Admission returns a [`Permit`] that releases its slot when dropped, so a cancelled or failed request cannot leak
+//! one. The counters are atomic: all workers share one circuit breaker per cluster and together never exceed a limit.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -11,16 +10,16 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use crate::config::{Priority, RetryBudget, Threshold, Thresholds};
 use crate::planted;
 
-/// What is limited.
+/// A resource that a circuit breaker limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Resource {
     /// Connections to the cluster's hosts.
     Connections,
     /// Requests waiting for a connection.
     Pending,
-    /// Requests on connections.
+    /// Active requests, which have been assigned to a connection.
     Requests,
-    /// Retries, waiting for their back-off or under way.
+    /// Retries that are in backoff or in flight.
     Retries,
 }
 
@@ -32,7 +31,7 @@ struct Counters {
     retries: AtomicU32,
 }
 
-/// Counts of a cluster, kept while the cluster's configuration changes.
+/// The resource counters of a cluster, which persist across configuration updates.
 #[derive(Debug, Default)]
 pub struct Counts {
     default: Counters,
@@ -54,7 +53,7 @@ impl Counts {
     }
 }
 
-/// A cluster's limits over its counts.
+/// The circuit breaker of a cluster: its thresholds and counters.
 #[derive(Debug)]
 pub struct CircuitBreaker {
     thresholds: Thresholds,
@@ -62,19 +61,19 @@ pub struct CircuitBreaker {
 }
 
 impl CircuitBreaker {
-    /// A breaker over `counts`, which may be another's that it replaces.
+    /// Creates a circuit breaker. `counts` may come from the circuit breaker that this one replaces.
     #[must_use]
     pub fn new(thresholds: Thresholds, counts: Arc<Counts>) -> CircuitBreaker {
         CircuitBreaker { thresholds, counts }
     }
 
-    /// The counts, for the breaker that replaces this one.
+    /// Returns the counters, to be passed to a replacement circuit breaker.
     #[must_use]
     pub fn counts(&self) -> &Arc<Counts> {
         &self.counts
     }
 
-    /// The limits of a priority.
+    /// Returns the thresholds of a priority.
     #[must_use]
     pub fn threshold(&self, priority: Priority) -> &Threshold {
         match priority {
@@ -83,13 +82,13 @@ impl CircuitBreaker {
         }
     }
 
-    /// Connections that one host may have; none is unlimited.
+    /// Returns the connection limit per host, or `None` if it is unlimited.
     #[must_use]
     pub fn max_connections_per_host(&self) -> Option<u32> {
         self.thresholds.max_connections_per_host
     }
 
-    /// How many there are now.
+    /// Returns the current usage of a resource.
     #[must_use]
     pub fn current(&self, priority: Priority, resource: Resource) -> u32 {
         self.counts
@@ -97,7 +96,8 @@ impl CircuitBreaker {
             .load(Ordering::Relaxed)
     }
 
-    /// How many there may be now. Of retries with a budget this moves with the requests.
+    /// Returns the current limit of a resource. With a retry budget, the retry limit varies with the number of
+    /// requests.
     #[must_use]
     pub fn max(&self, priority: Priority, resource: Resource) -> u32 {
         let threshold = self.threshold(priority);
@@ -112,15 +112,16 @@ impl CircuitBreaker {
         }
     }
 
-    /// Whether the limit is reached; one of zero is so only while something passed it, as Envoy's
-    /// gauges tell.
+    /// Returns true if the limit is reached. As in Envoy's gauges, a limit of zero only counts as open while the
+    /// resource is in use.
     #[must_use]
     pub fn is_open(&self, priority: Priority, resource: Resource) -> bool {
         let current = self.current(priority, resource);
         current > 0 && current >= self.max(priority, resource)
     }
 
-    /// Envoy's rule: the larger of `percent` of requests active and pending, and the minimum.
+    /// Returns the retry budget as in Envoy: `percent` of the active and pending requests, but at least the minimum
+    /// concurrency.
     fn budget(&self, priority: Priority, budget: &RetryBudget) -> u32 {
         let active = u64::from(self.current(priority, Resource::Requests))
             + u64::from(self.current(priority, Resource::Pending));
@@ -133,7 +134,7 @@ impl CircuitBreaker {
         share.max(budget.min_retry_concurrency)
     }
 
-    /// Takes a place; none where the limit is reached.
+    /// Acquires a slot, or returns `None` if the limit is reached.
     #[must_use]
     pub fn try_acquire(&self, priority: Priority, resource: Resource) -> Option<Permit> {
         let max = self.max(priority, resource);
@@ -153,8 +154,8 @@ impl CircuitBreaker {
         Some(self.permit(priority, resource))
     }
 
-    /// Takes a place past the limit: a pool without any connection may always open one, so that
-    /// no request waits for a connection that nobody opens.
+    /// Acquires a slot regardless of the limit. A pool without connections may always open one, because its pending
+    /// requests would otherwise wait forever.
     pub fn force_acquire(&self, priority: Priority, resource: Resource) -> Permit {
         self.counts
             .counter(priority, resource)
@@ -171,7 +172,7 @@ impl CircuitBreaker {
     }
 }
 
-/// A place under a limit, given back when dropped.
+/// A slot under a circuit breaker limit, which is released on drop.
 #[derive(Debug)]
 #[must_use]
 pub struct Permit {
@@ -181,13 +182,13 @@ pub struct Permit {
 }
 
 impl Permit {
-    /// What it is a place among.
+    /// Returns the resource that this permit counts against.
     #[must_use]
     pub fn resource(&self) -> Resource {
         self.resource
     }
 
-    /// Drops it as a cancelled request does.
+    /// Releases the slot of a cancelled request.
     pub fn cancel(self) {
         if planted::is_enabled(planted::Bug::LeakedPendingSlot)
             && self.resource == Resource::Pending

@@ -18,7 +18,7 @@ const REQUEST_PRIVATE_NETWORK: &str = "access-control-request-private-network";
 const ALLOW_PRIVATE_NETWORK: HeaderName =
     HeaderName::from_static("access-control-allow-private-network");
 
-/// What a request's origin gets added to its response.
+/// The CORS headers to add to the response for an allowed origin.
 #[derive(Clone, Debug)]
 pub(crate) struct AllowedOrigin {
     origin: HeaderValue,
@@ -26,17 +26,17 @@ pub(crate) struct AllowedOrigin {
     expose: Option<Arc<str>>,
 }
 
-/// What the filter decides about a request.
+/// The decision of the CORS filter.
 #[derive(Clone, Debug)]
 pub(crate) enum Verdict {
-    /// It goes on; its response may get headers.
+    /// The request continues, and its response gets these CORS headers, if any.
     Continue(Option<AllowedOrigin>),
-    /// It is a preflight, answered with 200 and these headers; the response gets the grant's too.
+    /// The request is a preflight. The proxy responds with 200, these headers and the origin's CORS headers.
     Preflight(Headers, Option<AllowedOrigin>),
 }
 
-/// Decides about a request. `policies` has the most specific first; `draw` is the request's
-/// number.
+/// Evaluates the CORS policies for a request. `policies` is ordered from most to least specific, and `random_value` is
+/// the request's random value.
 pub(crate) fn decide(
     policies: &[&Arc<CorsPolicy>],
     head: &RequestHead,
@@ -119,7 +119,7 @@ pub(crate) fn decide(
     Verdict::Preflight(headers, allowed_origin)
 }
 
-/// Adds what the origin gets to a response.
+/// Adds the CORS headers for an allowed origin to a response.
 pub(crate) fn add_response_headers(allowed_origin: &AllowedOrigin, headers: &mut Headers) {
     headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, allowed_origin.origin.clone());
     if allowed_origin.credentials {
@@ -143,7 +143,7 @@ fn allows(policy: &CorsPolicy, origin: &HeaderValue) -> bool {
     })
 }
 
-/// Inserts a value; `*` stands for what was asked.
+/// Sets a header. The value `*` is replaced by the value that the client requested, if any.
 fn insert(headers: &mut Headers, name: HeaderName, value: &str, requested: Option<&HeaderValue>) {
     let value = match (value, requested) {
         ("*", Some(requested)) => Some(requested.clone()),

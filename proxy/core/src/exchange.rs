@@ -1,23 +1,23 @@
-//! One request from its head to the end of its response: a state machine, events in, effects out.
+//! The state machine for one HTTP request, from its head to the end of its response. It consumes events and emits
+//! effects.
 //!
-//! The driver owns sockets, pools and timers. It calls [`Exchange::begin`] with a request's head,
-//! carries out the [`Effect`]s, and reports what happens by [`Exchange::on`]. Time passes by
-//! [`Event::Time`], due at [`Exchange::deadline`].
+//! The runtime owns sockets, connection pools and timers. It calls [`Exchange::begin`] with a request head, performs
+//! the [`Effect`]s, and reports what happens through [`Exchange::on`]. It sends [`Event::Time`] when
+//! [`Exchange::deadline`] is reached.
 //!
 //! ```text
-//! begin ─ filters (guards, faults, limits …) ─ router ─ attempt ─ response ─ done
-//!              │ delay, question                  ↑ back-off ↓ failed
+//! begin ─ filters (auth, faults, limits …) ─ router ─ attempt ─ response ─ done
+//!              │ delay, external call             ↑ backoff ↓ failed
 //!              └ local reply ←───────────────────── limits, timeouts, resets
 //! ```
 //!
 //! **Invariants**
-//! - A request gets exactly one answer: one [`Effect::Reply`] or one [`Effect::Forward`], unless
-//!   its client went away first; after an answer began it may only be broken off.
-//! - At most one attempt is under way; every attempt ends by an answer's end, a failure that the
-//!   driver reports, or [`Effect::Cancel`].
-//! - Places under limits are held by values of the exchange, and given back when it ends or is
-//!   dropped, wherever it is.
-//! - Retries stay within the policy, and the cluster's limit or budget.
+//! - A request gets exactly one response, [`Effect::Reply`] or [`Effect::Forward`], unless the client disconnects
+//!   first. Once a response has started, it can only complete or be reset.
+//! - At most one attempt is in flight. Every attempt ends with the end of its response, a failure that the runtime
+//!   reports, or [`Effect::Cancel`].
+//! - The exchange owns its circuit breaker permits and releases them when it finishes or is dropped, in any state.
+//! - Retries stay within the retry policy and the cluster's retry limit or budget.
 
 mod auth;
 mod begin;
@@ -60,37 +60,37 @@ use crate::time::Nanos;
 use crate::timeouts::Timeouts;
 use crate::upstream::{ClusterState, Host, Lease};
 
-/// Where a request is.
+/// The processing stage of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
-    /// In the filter of this index, waiting.
+    /// Paused in the filter at this index.
     Filter(usize, Wait),
-    /// An attempt waits for its answer.
+    /// An upstream attempt is waiting for its response.
     Waiting,
-    /// A retry waits until then.
+    /// A retry is in backoff until this time.
     Backoff(Nanos),
-    /// The answer is on its way.
+    /// The response is being forwarded to the client.
     Streaming,
-    /// Over.
+    /// The exchange has finished.
     Done,
 }
 
-/// What a filter waits for.
+/// The reason why a filter has paused the request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Wait {
-    /// The end of a delay.
+    /// An injected delay, which ends at this time.
     Delay(Nanos),
-    /// The rate limit service, until then.
+    /// A call to the rate limit service, which times out at this time.
     RateLimit(Nanos),
-    /// An authorizer.
+    /// A call to an external authorization service.
     Authorizer,
 }
 
-/// The attempt under way.
+/// The upstream attempt that is in flight.
 #[derive(Debug)]
 struct ActiveAttempt {
     host: Arc<Host>,
-    /// Once it has a connection.
+    /// Set once the attempt has been assigned to a connection.
     lease: Option<Lease>,
     attached_at: Option<Nanos>,
     per_try: Option<Nanos>,
@@ -98,7 +98,7 @@ struct ActiveAttempt {
     last_activity: Nanos,
 }
 
-/// What the router knows of a request that it forwards.
+/// The router's state for a request that it forwards.
 #[derive(Debug)]
 struct Forwarding {
     cluster: Arc<ClusterState>,
@@ -110,11 +110,11 @@ struct Forwarding {
     retries: Option<RetryState>,
     attempts: u32,
     current: Option<ActiveAttempt>,
-    /// The host of the last attempt that had one.
+    /// The host of the most recent attempt for which one was selected.
     last_host: Option<Arc<Host>>,
     global: Option<Nanos>,
     set_cookies: Vec<HeaderValue>,
-    /// Whether the body is kept for another try.
+    /// Whether the request body is buffered for another attempt.
     buffers_body: bool,
 }
 
@@ -126,10 +126,10 @@ pub struct Exchange {
     remote: std::net::SocketAddr,
     internal: bool,
     grpc: bool,
-    /// Whether the request came with any `x-envoy-…` header that asks for something.
+    /// Whether the request arrived with an `x-envoy-*` control header.
     has_control_headers: bool,
     upgrade: Option<Box<str>>,
-    /// The request's number, which decides shares.
+    /// The request's random value, which decides fractional matches and weighted clusters.
     random_value: u64,
     began: Nanos,
     began_unix_nanos: u64,
@@ -155,25 +155,25 @@ pub struct Exchange {
     limit_headers: Option<Box<Headers>>,
     fault: Option<ActiveFault>,
     metadata: Metadata,
-    /// What authorizers want in the response.
+    /// Response header changes requested by external authorization services.
     response_edits: Vec<HeaderEdit>,
     span: Option<Box<SpanIds>>,
 }
 
 impl Exchange {
-    /// The request as it goes upstream now.
+    /// Returns the request head as it is currently sent upstream.
     #[must_use]
     pub fn head(&self) -> &RequestHead {
         &self.head
     }
 
-    /// Takes the request's head for the attempt: a copy while another try may follow.
+    /// Returns a copy of the request head for an attempt. The original is kept for retries.
     #[must_use]
     pub fn attempt_head(&self) -> RequestHead {
         self.head.clone()
     }
 
-    /// Whether the request's body must be kept, for retries or mirrors that may follow.
+    /// Returns true if the request body must be buffered for possible retries or mirrors.
     #[must_use]
     pub fn buffers_body(&self) -> bool {
         self.forwarding
@@ -181,8 +181,8 @@ impl Exchange {
             .is_some_and(|forwarding| forwarding.buffers_body)
     }
 
-    /// The most bytes of the body that are kept; past it, report [`Event::BodyTooLarge`]. None is
-    /// the listener's buffer limit.
+    /// Returns the maximum number of body bytes to buffer, or `None` for the listener's buffer limit. The caller
+    /// reports a larger body with [`Event::BodyTooLarge`].
     #[must_use]
     pub fn body_limit(&self) -> Option<u64> {
         let matched = self.matched_route.as_ref()?;
@@ -192,19 +192,19 @@ impl Exchange {
             .or(matched.virtual_host().request_body_buffer_limit)
     }
 
-    /// The protocol that the request wants to change to (`websocket`), where that is allowed.
+    /// Returns the requested upgrade protocol, such as `websocket`, if the upgrade is allowed.
     #[must_use]
     pub fn upgrade(&self) -> Option<&str> {
         self.upgrade.as_deref()
     }
 
-    /// The place in the route configuration.
+    /// Returns the route that matched the request.
     #[must_use]
     pub fn matched_route(&self) -> Option<&MatchedRoute> {
         self.matched_route.as_ref()
     }
 
-    /// The cluster that the request goes to.
+    /// Returns the upstream cluster of the request.
     #[must_use]
     pub fn cluster(&self) -> Option<&Arc<ClusterState>> {
         self.forwarding
@@ -212,13 +212,13 @@ impl Exchange {
             .map(|forwarding| &forwarding.cluster)
     }
 
-    /// The host of the attempt under way, or of the last.
+    /// Returns the host of the current or most recent attempt.
     #[must_use]
     pub fn host(&self) -> Option<&Arc<Host>> {
         self.forwarding.as_ref()?.last_host.as_ref()
     }
 
-    /// Attempts begun.
+    /// Returns the number of attempts started.
     #[must_use]
     pub fn attempts(&self) -> u32 {
         self.forwarding
@@ -226,44 +226,44 @@ impl Exchange {
             .map_or(0, |forwarding| forwarding.attempts)
     }
 
-    /// The client's address, by `x-forwarded-for` where that is trusted.
+    /// Returns the client address, taken from `x-forwarded-for` if that header is trusted.
     #[must_use]
     pub fn remote(&self) -> std::net::SocketAddr {
         self.remote
     }
 
-    /// Its place in a trace that is kept.
+    /// Returns the trace and span IDs if the request is sampled.
     #[must_use]
     pub fn span(&self) -> Option<SpanIds> {
         self.span.as_deref().copied()
     }
 
-    /// Whether the request is gRPC.
+    /// Returns true for a gRPC request.
     #[must_use]
     pub fn is_grpc(&self) -> bool {
         self.grpc
     }
 
-    /// Whether everything is over.
+    /// Returns true if the exchange has finished.
     #[must_use]
     pub fn is_done(&self) -> bool {
         self.stage == Stage::Done
     }
 
-    /// Whether an answer is on its way.
+    /// Returns true while the response is being forwarded to the client.
     #[must_use]
     pub fn is_streaming(&self) -> bool {
         self.stage == Stage::Streaming
     }
 
-    /// The object that decided about the request: the route's, virtual host's or cluster's.
+    /// Returns the resource from which the request's route, virtual host or cluster was generated.
     #[must_use]
     pub fn origin(&self) -> Option<&Origin> {
         let by_route = self.matched_route.as_ref().and_then(MatchedRoute::origin);
         by_route.or_else(|| self.cluster()?.config.origin.as_ref())
     }
 
-    /// Tells that bytes of a body went either way; cheap, for every piece.
+    /// Records body activity in either direction for the idle timeouts. Cheap enough to call for every chunk.
     pub fn touch(&mut self, now: Nanos) {
         self.last_activity = now;
         if let Some(current) = self

@@ -1,4 +1,4 @@
-//! The fault filter: delays and aborts, drawn independently, the delay first.
+//! Fault injection: delays and aborts, which are sampled independently. A delay comes before an abort.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -21,29 +21,29 @@ const DOWNSTREAM_NODE: &str = "x-envoy-downstream-service-node";
 /// How a request is aborted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Abort {
-    /// With an HTTP status.
+    /// The request is aborted with this HTTP status.
     Http(u16),
-    /// With a gRPC status.
+    /// The request is aborted with this gRPC status.
     Grpc(u32),
 }
 
-/// Faults under way in one proxy.
+/// Counts the active injected faults in one proxy.
 #[derive(Debug, Default)]
 pub struct ActiveFaults(AtomicU32);
 
-/// One fault under way; dropped, it is over.
+/// A guard that counts as one active fault until it is dropped.
 #[derive(Debug)]
 #[must_use]
 pub struct ActiveFault(Arc<ActiveFaults>);
 
 impl ActiveFaults {
-    /// How many there are.
+    /// Returns the number of active faults.
     #[must_use]
     pub fn count(&self) -> u32 {
         self.0.load(Ordering::Relaxed)
     }
 
-    /// Counts one more.
+    /// Registers an active fault.
     pub fn begin(self: &Arc<Self>) -> ActiveFault {
         self.0.fetch_add(1, Ordering::Relaxed);
         ActiveFault(self.clone())
@@ -56,7 +56,7 @@ impl Drop for ActiveFault {
     }
 }
 
-/// Whether the policy looks at the request at all.
+/// Returns true if the request meets the conditions of the fault policy.
 #[must_use]
 pub fn applies(
     policy: &FaultPolicy,
@@ -82,7 +82,7 @@ pub fn applies(
             .all(|matcher| matches_header(matcher, head))
 }
 
-/// How long to delay the request; none where it is not delayed.
+/// Returns the delay to inject, or `None` if the request is not delayed.
 #[must_use]
 pub fn delay(policy: &FaultPolicy, head: &RequestHead, rng: &mut dyn RngCore) -> Option<Duration> {
     let delay = match policy.delay.as_ref()? {
@@ -94,11 +94,11 @@ pub fn delay(policy: &FaultPolicy, head: &RequestHead, rng: &mut dyn RngCore) ->
                 .then(|| Duration::from_millis(millis))?
         }
     };
-    // Envoy counts whole milliseconds; less is no delay.
+    // Envoy counts whole milliseconds, so a shorter delay is ignored.
     (delay >= Duration::from_millis(1)).then_some(delay)
 }
 
-/// How to abort the request; none where it is not aborted.
+/// Returns the abort to inject, or `None` if the request is not aborted.
 #[must_use]
 pub fn abort(policy: &FaultPolicy, head: &RequestHead, rng: &mut dyn RngCore) -> Option<Abort> {
     match policy.abort.as_ref()? {
@@ -129,7 +129,7 @@ pub fn abort(policy: &FaultPolicy, head: &RequestHead, rng: &mut dyn RngCore) ->
     }
 }
 
-/// The share that the request asks for, at most the configured one.
+/// Returns the fraction that a request header specifies, capped at the configured one.
 fn requested_fraction(share: Fraction, head: &RequestHead, name: &str) -> Fraction {
     let requested = head
         .first(name)

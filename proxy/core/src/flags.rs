@@ -4,16 +4,16 @@ use std::cmp::Ordering;
 use std::fmt;
 use std::hash::{Hash, Hasher};
 
-/// A set of response flags, written in the order in which they were set, as Envoy does. Sets are
-/// equal where they have the same flags.
+/// A set of response flags. As in Envoy, they are displayed in the order in which they were set. Equality ignores that
+/// order.
 #[derive(Clone, Copy, Default)]
 pub struct Flags {
     bits: u32,
-    /// Flags in their order, five bits each for the flag's number and one, the first lowest.
+    /// The insertion order: five bits per flag that hold its number plus one, with the first flag in the lowest bits.
     order: u64,
 }
 
-/// Flags whose order is remembered; no request comes near.
+/// Maximum number of flags whose order is recorded. No request sets nearly as many.
 const MAX_ORDERED_FLAGS: u32 = 12;
 
 impl PartialEq for Flags {
@@ -47,7 +47,7 @@ macro_rules! flags {
         impl Flags {
             $(#[doc = $doc] pub const $name: Flags = Flags { bits: 1 << $bit, order: $bit + 1 };)*
         }
-        /// Every flag's short and long name, by its number.
+        /// The short and long name of each flag, indexed by its number.
         const NAMES: &[(&str, &str)] = &[$(($short, $long),)*];
     };
 }
@@ -86,16 +86,16 @@ flags! {
 }
 
 impl Flags {
-    /// No flag.
+    /// The empty set.
     pub const NONE: Flags = Flags { bits: 0, order: 0 };
 
-    /// Whether there is none.
+    /// Returns true if no flag is set.
     #[must_use]
     pub fn is_empty(self) -> bool {
         self.bits == 0
     }
 
-    /// Adds those of `other` that are not here yet, in their order.
+    /// Adds the flags of `other` that are not yet set, preserving their order.
     pub fn insert(&mut self, other: Flags) {
         for number in other.numbers() {
             if self.bits & (1 << number) == 0 {
@@ -108,19 +108,19 @@ impl Flags {
         }
     }
 
-    /// Whether all of `other` are here.
+    /// Returns true if all flags of `other` are set.
     #[must_use]
     pub fn contains(self, other: Flags) -> bool {
         self.bits & other.bits == other.bits
     }
 
-    /// The set with its long names, for display.
+    /// Returns a wrapper that displays the long flag names.
     #[must_use]
     pub fn long(self) -> LongFlags {
         LongFlags(self)
     }
 
-    /// The numbers of the flags, in their order.
+    /// Returns the numbers of the flags in insertion order.
     fn numbers(self) -> impl Iterator<Item = u32> {
         (0..self.bits.count_ones().min(MAX_ORDERED_FLAGS)).filter_map(move |position| {
             let number = (self.order >> (5 * position)) & 31;
@@ -153,7 +153,7 @@ impl std::ops::BitOr for Flags {
     }
 }
 
-/// Short names separated by commas; `-` where there is none.
+/// Displays the short names separated by commas, or `-` for the empty set.
 impl fmt::Display for Flags {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.write(out, false)
@@ -166,7 +166,7 @@ impl fmt::Debug for Flags {
     }
 }
 
-/// Long names separated by commas; `-` where there is none.
+/// Displays the long flag names separated by commas, or `-` for the empty set.
 #[derive(Clone, Copy)]
 pub struct LongFlags(Flags);
 

@@ -32,17 +32,17 @@ enum Segment {
 pub struct FormatError(String);
 
 impl Format {
-    /// Parses Envoy's syntax; `%%` is a percent sign.
+    /// Parses Envoy's format string syntax, in which `%%` is a literal percent sign.
     ///
     /// # Errors
-    /// What is wrong: an operator without end, one that does not exist, a bad argument.
+    /// Fails if an operator is unterminated, is unknown or has an invalid argument.
     pub fn parse(text: &str) -> Result<Format, FormatError> {
         parse::parse_segments(text)
             .map(|segments| Format { segments })
             .map_err(FormatError)
     }
 
-    /// Text without operators.
+    /// Creates a format that consists of literal text.
     #[must_use]
     pub fn text(text: &str) -> Format {
         Format {
@@ -50,7 +50,7 @@ impl Format {
         }
     }
 
-    /// The text, where the format has no operators.
+    /// Returns the literal text if the format has no operators.
     #[must_use]
     pub fn as_text(&self) -> Option<&str> {
         match self.segments.as_slice() {
@@ -60,7 +60,7 @@ impl Format {
         }
     }
 
-    /// The operator, where the format is nothing else: JSON logs keep its type then.
+    /// Returns the operator if the format consists of exactly one. JSON access logs keep the type of such a value.
     #[must_use]
     pub fn as_operator(&self) -> Option<&Operator> {
         match self.segments.as_slice() {
@@ -69,7 +69,8 @@ impl Format {
         }
     }
 
-    /// Writes the value; an absent one is `absent` (`-` in access logs, nothing in headers).
+    /// Appends the formatted string to `out`. Missing values are written as `absent`, which is `-` in access logs and
+    /// empty in headers.
     pub fn write(&self, info: &StreamInfo<'_>, absent: &str, out: &mut String) {
         for segment in &self.segments {
             match segment {
@@ -96,7 +97,7 @@ impl Format {
         }
     }
 
-    /// The value, with nothing for what is absent.
+    /// Returns the formatted string, with missing values left empty.
     #[must_use]
     pub fn render(&self, info: &StreamInfo<'_>) -> String {
         let mut out = String::new();
@@ -105,10 +106,10 @@ impl Format {
     }
 }
 
-/// Envoy's default access log line.
+/// Envoy's default access log format.
 pub const DEFAULT_ACCESS_LOG: &str = "[%START_TIME%] \"%REQ(:METHOD)% %REQ(X-ENVOY-ORIGINAL-PATH?:PATH)% %PROTOCOL%\" %RESPONSE_CODE% %RESPONSE_FLAGS% %BYTES_RECEIVED% %BYTES_SENT% %DURATION% %RESP(X-ENVOY-UPSTREAM-SERVICE-TIME)% \"%REQ(X-FORWARDED-FOR)%\" \"%REQ(USER-AGENT)%\" \"%REQ(X-REQUEST-ID)%\" \"%REQ(:AUTHORITY)%\" \"%UPSTREAM_HOST%\"\n";
 
-/// Writes a display value; formatting into a string cannot fail.
+/// Appends a value to a string, which cannot fail.
 fn put(out: &mut String, value: impl std::fmt::Display) {
     let _ = write!(out, "{value}");
 }

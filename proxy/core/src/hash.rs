@@ -1,4 +1,4 @@
-//! Hashes of requests for ring hash and Maglev.
+//! Request hashing for the ring hash and Maglev load balancers.
 
 use std::fmt::Write as _;
 use std::net::SocketAddr;
@@ -11,7 +11,7 @@ use crate::config::{HashPolicy, HashSource};
 use crate::head::RequestHead;
 use crate::route::MatchedRoute;
 
-/// Computes the hash of a request; `set_cookies` gets the cookies that were made for it.
+/// Computes the hash of a request. Appends any cookies that it generates to `set_cookies`.
 pub(crate) fn request_hash(
     policies: &[HashPolicy],
     head: &RequestHead,
@@ -41,7 +41,7 @@ pub(crate) fn request_hash(
             HashSource::FilterState(_) => None,
         };
         if let Some(next) = next {
-            // Rotated, so that equal policies do not cancel each other out.
+            // Rotate the previous hash, so that identical policies do not cancel each other out.
             hash = Some(hash.map_or(0, |before| before.rotate_left(1)) ^ next);
         }
         if policy.terminal && hash.is_some() {
@@ -51,7 +51,7 @@ pub(crate) fn request_hash(
     hash
 }
 
-/// The hash of a route's policies; none where it has none.
+/// Computes the request hash from the route's hash policies. Returns `None` if the route has none.
 pub(crate) fn route_hash(
     matched: &MatchedRoute,
     head: &RequestHead,
@@ -82,7 +82,7 @@ fn header_hash(
     if values.is_empty() {
         return None;
     }
-    // The order of values of one name does not count.
+    // Sort the values, so that their order does not affect the hash.
     values.sort();
     let hash = values.iter().fold(0, |seed, value| match rewrite {
         Some(rewrite) => {
@@ -94,7 +94,7 @@ fn header_hash(
     Some(hash)
 }
 
-/// A cookie's value, without quotes.
+/// Returns the value of a cookie, without quotes.
 fn cookie<'a>(head: &'a RequestHead, name: &str) -> Option<&'a str> {
     head.headers
         .get_all(http::header::COOKIE)

@@ -1,4 +1,4 @@
-//! A request's head as decisions see and change it.
+//! The request head that routing and filters inspect and modify.
 
 use std::borrow::Cow;
 
@@ -7,25 +7,25 @@ use http::{HeaderName, HeaderValue, Method};
 
 use crate::headers::Headers;
 
-/// A request without its body. The driver takes `host` out of the headers into `authority`, so
-/// that there is one place for it.
+/// A request without its body. The runtime moves the `host` header into `authority`, so that the value is stored only
+/// once.
 #[derive(Clone, Debug)]
 pub struct RequestHead {
-    /// The method.
+    /// The request method.
     pub method: Method,
-    /// Whether the request came over TLS (`:scheme` is `https`).
+    /// Whether the request's `:scheme` is `https`.
     pub https: bool,
-    /// The authority (`host` or `:authority`); empty where there was none.
+    /// The `host` or `:authority` header, or empty if the request has neither.
     pub authority: HeaderValue,
     /// The path and query.
     pub path: PathAndQuery,
-    /// The other headers.
+    /// All other headers.
     pub headers: Headers,
 }
 
 impl RequestHead {
-    /// A plain GET of `path` at `authority`, for tests and explanations; none where either is
-    /// not valid.
+    /// Creates a plaintext GET request, for tests and route explanations. Returns `None` if `authority` or `path` is
+    /// invalid.
     #[must_use]
     pub fn get(authority: &str, path: &str) -> Option<RequestHead> {
         Some(RequestHead {
@@ -37,19 +37,19 @@ impl RequestHead {
         })
     }
 
-    /// The authority as text; empty where it is none.
+    /// Returns the authority as a string, which is empty if it is missing or not visible ASCII.
     #[must_use]
     pub fn authority(&self) -> &str {
         self.authority.to_str().unwrap_or("")
     }
 
-    /// The scheme.
+    /// Returns the scheme: `https` or `http`.
     #[must_use]
     pub fn scheme(&self) -> &'static str {
         if self.https { "https" } else { "http" }
     }
 
-    /// The first value of a header or pseudo-header by its name in lower case.
+    /// Returns the first value of a header or pseudo-header, given its lowercase name.
     #[must_use]
     pub fn first(&self, name: &str) -> Option<&str> {
         match self.pseudo(name) {
@@ -58,7 +58,7 @@ impl RequestHead {
         }
     }
 
-    /// Every value of a header joined by commas.
+    /// Returns all values of a header, joined by commas.
     #[must_use]
     pub fn joined(&self, name: &str, key: Option<&HeaderName>) -> Option<Cow<'_, str>> {
         match key {
@@ -80,8 +80,7 @@ impl RequestHead {
         })
     }
 
-    /// Whether it is gRPC: `content-type` is `application/grpc` or begins with
-    /// `application/grpc+`.
+    /// Returns true if `content-type` is `application/grpc` or starts with `application/grpc+`.
     #[must_use]
     pub fn is_grpc(&self) -> bool {
         self.headers
@@ -90,13 +89,13 @@ impl RequestHead {
     }
 }
 
-/// Whether a content type is gRPC's, as Envoy tells it.
+/// Returns true for a gRPC content type, by the same rule as Envoy.
 pub(crate) fn is_grpc_type(value: &[u8]) -> bool {
     const GRPC: &[u8] = b"application/grpc";
     value.starts_with(GRPC) && (value.len() == GRPC.len() || value[GRPC.len()] == b'+')
 }
 
-/// Every value of a header.
+/// Returns all values of a header.
 pub(crate) fn values<'a>(
     headers: &'a Headers,
     key: &HeaderName,
@@ -104,7 +103,7 @@ pub(crate) fn values<'a>(
     headers.get_all(key).map(text)
 }
 
-/// Every value of a header joined by commas.
+/// Returns all values of a header, joined by commas.
 pub(crate) fn joined<'a>(headers: &'a Headers, key: &HeaderName) -> Option<Cow<'a, str>> {
     join(values(headers, key))
 }

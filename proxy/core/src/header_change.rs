@@ -1,4 +1,4 @@
-//! Applying additions and removals of headers.
+//! Applies configured header additions and removals to requests and responses.
 
 use http::{HeaderName, HeaderValue};
 
@@ -8,8 +8,8 @@ use crate::head::RequestHead;
 use crate::headers::Headers;
 use crate::rewrite::{set_authority, set_path};
 
-/// Applies one level's changes to a request: removals, then overwritings, then additions. Every
-/// value is computed from the headers as they were before the additions.
+/// Applies the changes of one configuration level to a request: removals, then overwrites, then appends. All values are
+/// computed before any header is added.
 pub(crate) fn change_request(
     changes: &HeaderChanges,
     head: &mut RequestHead,
@@ -56,7 +56,7 @@ pub(crate) fn change_request(
     }
 }
 
-/// Applies one level's changes to a response.
+/// Applies the changes of one configuration level to a response.
 pub(crate) fn change_response(
     changes: &HeaderChanges,
     headers: &mut Headers,
@@ -111,7 +111,7 @@ fn overwrites(action: AppendAction) -> bool {
     )
 }
 
-/// The value to add; none where nothing is added.
+/// Returns the header value to add, or `None` if nothing should be added.
 fn value(addition: &HeaderAddition, exists: bool, info: &StreamInfo<'_>) -> Option<String> {
     let adds = match addition.action {
         AppendAction::AppendIfExistsOrAdd | AppendAction::OverwriteIfExistsOrAdd => true,
@@ -126,7 +126,7 @@ fn value(addition: &HeaderAddition, exists: bool, info: &StreamInfo<'_>) -> Opti
 }
 
 fn put(headers: &mut Headers, key: &HeaderName, value: &str, overwrite: bool) {
-    // A value that no header may have is left out rather than sent in part.
+    // An invalid header value is omitted instead of being truncated.
     let Ok(value) = HeaderValue::from_str(value) else {
         return;
     };

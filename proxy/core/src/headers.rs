@@ -1,19 +1,19 @@
-//! The headers of a message: a list in the order in which they came.
+//! HTTP headers, stored as a list in arrival order.
 //!
-//! A message has a dozen and is limited to a hundred, so looking at each costs less than hashing the name that is looked
-//! for, and nothing has to be built before the first look.
+//! A message typically has a dozen headers and at most a hundred, so a linear search is cheaper than hashing the name,
+//! and no index has to be built before the first lookup.
 
 use std::ops::Index;
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 
-/// Headers; a name may come more than once.
+/// A list of headers. A name may occur more than once.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Headers(Vec<(HeaderName, HeaderValue)>);
 
-/// What a header is looked for by: its name, or a text in any case.
+/// A header lookup key: a `HeaderName` or a case-insensitive string.
 pub trait Key {
-    /// Whether this is its name.
+    /// Returns true if this key refers to `name`.
     fn is(&self, name: &HeaderName) -> bool;
 }
 
@@ -38,10 +38,12 @@ impl<K: Key + ?Sized> Key for &K {
     }
 }
 
-/// What a header is added by.
+/// A value that can be used as the name of a new header.
 pub trait IntoHeaderName {
+    /// Converts the value to a header name.
+    ///
     /// # Panics
-    /// Where a text of the program's own is no name in lower case.
+    /// Panics if a static string is not a valid lowercase header name.
     fn name(self) -> HeaderName;
 }
 
@@ -66,71 +68,71 @@ impl IntoHeaderName for &'static str {
 }
 
 impl Headers {
-    /// None.
+    /// Creates an empty list.
     #[must_use]
     pub const fn new() -> Self {
         Self(Vec::new())
     }
 
-    /// None, with room for so many.
+    /// Creates an empty list with the given capacity.
     #[must_use]
     #[inline]
     pub fn with_capacity(capacity: usize) -> Self {
         Self(Vec::with_capacity(capacity))
     }
 
-    /// Makes room for so many more.
+    /// Reserves capacity for `additional` more headers.
     pub fn reserve(&mut self, additional: usize) {
         self.0.reserve(additional);
     }
 
-    /// How many values there are.
+    /// Returns the number of header values.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether there is none.
+    /// Returns true if there are no headers.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Each name with its value.
+    /// Iterates over all name-value pairs.
     #[inline]
     pub fn iter(&self) -> Iter<'_> {
         Iter(self.0.iter())
     }
 
-    /// Each value's name.
+    /// Iterates over the header names, once per value.
     #[inline]
     pub fn keys(&self) -> impl Iterator<Item = &HeaderName> {
         self.0.iter().map(|(name, _)| name)
     }
 
-    /// The first value of a name.
+    /// Returns the first value of a header.
     pub fn get(&self, key: impl Key) -> Option<&HeaderValue> {
         self.get_all(key).next()
     }
 
-    /// The values of a name, in their order.
+    /// Returns all values of a header, in order.
     pub fn get_all<K: Key>(&self, key: K) -> impl Iterator<Item = &HeaderValue> {
         let named = self.0.iter().filter(move |(name, _)| key.is(name));
         named.map(|(_, value)| value)
     }
 
-    /// Whether a name has a value.
+    /// Returns true if the header is present.
     pub fn contains_key(&self, key: impl Key) -> bool {
         self.get(key).is_some()
     }
 
-    /// Adds a value to those that the name has.
+    /// Appends a value, keeping any existing values of the header.
     #[inline]
     pub fn append(&mut self, name: impl IntoHeaderName, value: HeaderValue) {
         self.0.push((name.name(), value));
     }
 
-    /// Makes this the name's only value, in the place of its first.
+    /// Replaces all values of a header with `value`, at the position of the first one.
     pub fn insert(&mut self, name: impl IntoHeaderName, value: HeaderValue) {
         let name = name.name();
         let Some(at) = self.position(0, &name) else {
@@ -140,7 +142,7 @@ impl Headers {
         self.remove_from(at + 1, &name);
     }
 
-    /// Removes a name's values, and returns the first.
+    /// Removes all values of a header and returns the first.
     pub fn remove(&mut self, key: impl Key) -> Option<HeaderValue> {
         let at = self.position(0, &key)?;
         let (name, value) = self.0.remove(at);
@@ -148,12 +150,12 @@ impl Headers {
         Some(value)
     }
 
-    /// Removes the values of all such names.
+    /// Removes all headers whose name matches the predicate.
     pub fn remove_all(&mut self, unwanted: impl Fn(&HeaderName) -> bool) {
         self.0.retain(|(name, _)| !unwanted(name));
     }
 
-    /// Takes over others; their names lose the values that they had here.
+    /// Adds `others`, replacing any existing values of the same names.
     pub fn overwrite(&mut self, others: Headers) {
         self.remove_all(|name| others.contains_key(name));
         self.0.extend(others.0);
@@ -173,7 +175,8 @@ impl Headers {
     }
 }
 
-/// A number as a header's value. Those below a thousand, as most times in milliseconds are, need no memory.
+/// Converts a number to a header value. Values below 1,000, which include most durations in milliseconds, do not
+/// allocate.
 #[must_use]
 pub fn number(value: u64) -> HeaderValue {
     static THREE_DIGITS: [[u8; 3]; 1000] = {
@@ -197,7 +200,7 @@ pub fn number(value: u64) -> HeaderValue {
         .map_or_else(|| HeaderValue::from(value), HeaderValue::from_static)
 }
 
-/// Names with their values.
+/// An iterator over name-value pairs.
 #[derive(Clone, Debug)]
 pub struct Iter<'a>(std::slice::Iter<'a, (HeaderName, HeaderValue)>);
 
@@ -226,7 +229,7 @@ impl FromIterator<(HeaderName, HeaderValue)> for Headers {
     }
 }
 
-/// For tests: panics where there is no such header.
+/// Indexing is meant for tests. It panics if the header is absent.
 impl<K: Key> Index<K> for Headers {
     type Output = HeaderValue;
 
@@ -235,7 +238,7 @@ impl<K: Key> Index<K> for Headers {
     }
 }
 
-/// Trailers pass through bodies as a map.
+/// Converts from `HeaderMap`, the type in which bodies carry trailers.
 impl From<&HeaderMap> for Headers {
     fn from(map: &HeaderMap) -> Self {
         map.iter()

@@ -1,7 +1,7 @@
-//! Who the user is: JSON Web Tokens (RFC 7519), found, judged and passed on as by Envoy's `jwt_authn`.
+//! JWT authentication (RFC 7519): extracts, verifies and forwards tokens like Envoy's `jwt_authn` filter.
 //!
-//! Headers that tell the application of claims are taken from every request first, so that no client writes them.
-//! Keys come with the configuration; nothing that a token says of keys (`jwk`, `jku`, `x5c`) is looked at.
+//! The headers that pass claims to the application are first removed from every request, so that clients cannot spoof
+//! them. Keys come only from the configuration; the `jwk`, `jku` and `x5c` headers of a token are ignored.
 
 mod jwks;
 mod parse;
@@ -25,13 +25,14 @@ use crate::metadata::Metadata;
 use crate::rewrite;
 use crate::route::{first_parameter, matches_route};
 
-/// Under which name claims are in a request's metadata.
+/// The dynamic metadata namespace in which claims are stored.
 pub const FILTER: &str = "envoy.filters.http.jwt_authn";
 
-/// Judges a request's tokens, and changes it as their issuers say. True if its route is to be looked for again.
+/// Verifies the tokens of a request and modifies the request as their providers specify. Returns true if the route must
+/// be selected again.
 ///
 /// # Errors
-/// Why the request is refused.
+/// The reason why the request is rejected.
 pub fn authenticate(
     rules: &JwtAuthentication,
     head: &mut RequestHead,
@@ -96,7 +97,8 @@ impl Verifier<'_> {
         }
     }
 
-    /// Among others, the lenient requirements only excuse how those have failed.
+    /// Evaluates a `requires_any` list. If it has strict requirements, the lenient ones only determine which of their
+    /// failures are tolerated.
     fn verify_any(&mut self, some: &[Requirement]) -> Result<(), JwtError> {
         let strict = some.iter().filter(|it| {
             !matches!(
@@ -109,7 +111,7 @@ impl Verifier<'_> {
             let Err(error) = self.verify_requirement(requirement) else {
                 return Ok(());
             };
-            // That a token is not this issuer's says least of it.
+            // A missing token or an unknown issuer is the least specific error, so keep any other.
             if !matches!(error, JwtError::Missing | JwtError::Issuer)
                 || matches!(reported_error, None | Some(JwtError::Missing))
             {
@@ -128,7 +130,8 @@ impl Verifier<'_> {
         }
     }
 
-    /// Every token in these issuers' places must be good, or an application might go by the one that is not.
+    /// Verifies the tokens in all locations of these issuers. Every token must be valid, because the application might
+    /// otherwise use an invalid one.
     fn verify_tokens(&mut self, issuers: &[Arc<Issuer>], lenient: bool) -> Result<(), JwtError> {
         let mut found: Vec<(&TokenLocation, String)> = Vec::new();
         for location in issuers.iter().flat_map(|issuer| &issuer.locations) {
@@ -185,7 +188,8 @@ impl Verifier<'_> {
     }
 }
 
-/// The signature comes last: it costs most.
+/// Verifies one token and returns it with its issuer. The signature is checked last, because that is the most expensive
+/// step.
 fn verify_token<'a>(
     issuers: impl Iterator<Item = &'a Issuer> + Clone,
     text: &str,
@@ -218,7 +222,7 @@ fn extract_token(location: &TokenLocation, head: &RequestHead) -> Option<String>
             Some(rest.trim_start_matches(is_not_token_char).to_owned())
         }
         TokenLocation::Parameter(name) => {
-            // The application decodes names, too.
+            // Compare percent-decoded names, because the application decodes them too.
             let query = head.path.query()?;
             let mut names = query.split('&').filter_map(|pair| pair.split('=').next());
             let raw_name = names.find(|it| percent_decode_str(it).eq(name.bytes()))?;
@@ -239,7 +243,7 @@ fn extract_token(location: &TokenLocation, head: &RequestHead) -> Option<String>
     }
 }
 
-/// None for what is empty, and for what no header may hold.
+/// Converts a claim to a header value. Returns `None` if the claim is null, empty or not a valid header value.
 fn header_value(claim: &Value) -> Option<HeaderValue> {
     let text = match claim {
         Value::Null => return None,

@@ -1,39 +1,39 @@
-//! What a proxy decides, as pure functions and values: nothing here knows a socket, a clock or
-//! the system's randomness.
+//! The proxy's decision logic as pure functions and values, with no sockets, clocks or system randomness.
 //!
-//! **In:** a configuration ([`config::Snapshot`]), requests' heads, what happens to them, the
-//! time ([`Nanos`]) and random numbers. **Out:** effects for the driver (`trireme-proxy`), the
-//! simulator or a test to carry out.
+//! **Inputs:** a configuration ([`config::Snapshot`]), request heads, events, the time ([`Nanos`]) and random numbers.
+//! **Outputs:** effects that the runtime (`trireme-proxy`), the simulator or a test performs.
 //!
 //! ```text
-//! config      what the control plane sent: immutable, replaced as a whole
-//! upstream    clusters as they run: hosts, health, limits; Live = configuration + that state
-//! exchange    one request from its head to its response's end, by way of
-//!   route       which route: virtual hosts, matches, weighted clusters, and explaining it
-//!   balance     which host: schedules, rings, tables, priorities, places, panic, subsets
-//!   breaker     whether there is room: places under limits, given back when dropped
-//!   retry       whether again, and after how long
-//!   token       who the user is, by a JSON Web Token; its claims become the request's metadata
-//!   access      whether the client may do that at all
-//!   span        its place in a trace
-//!   fault, ratelimit, cors, rewrite, timeouts: what their names say
-//! outlier     which hosts are out of the way
+//! config             immutable configuration from the control plane, replaced atomically
+//! upstream           runtime state of clusters: hosts, health, limits
+//! exchange           the state machine of one request, which uses:
+//!   route            virtual hosts, route matching, weighted clusters, route explanations
+//!   balance          load balancing: EDF, ring hash, Maglev, priorities, localities, subsets
+//!   circuit_breaker  limits on connections, requests and retries
+//!   retry_backoff    retry conditions and backoff
+//!   jwt              JWT authentication; the claims become dynamic metadata
+//!   rbac             authorization policies
+//!   span             trace context propagation
+//!   fault, ratelimit, cors, rewrite, timeouts
+//! outlier_detection  ejection of failing hosts
 //! ```
 //!
 //! **Invariants**
-//! - Every request gets exactly one answer ([`exchange`]).
-//! - Limits are never exceeded, and whatever was taken is given back on every path ([`circuit_breaker`]).
-//! - Ejected hosts are at most the configured share, and return only at sweeps ([`outlier_detection`]).
-//! - A route and the clusters it names come from one [`upstream::Live`].
-//! - The same inputs give the same outputs: no map whose order can be seen, no hidden state.
+//! - Every request gets exactly one response ([`exchange`]).
+//! - Limits are never exceeded, and every permit is released on every path ([`circuit_breaker`]).
+//! - At most the configured percentage of hosts is ejected, and hosts are un-ejected only by sweeps
+//!   ([`outlier_detection`]).
+//! - A route and the clusters that it refers to come from the same [`upstream::LiveConfig`], which combines the
+//!   configuration with the runtime state.
+//! - The same inputs produce the same outputs: there is no observable hash map order and no hidden state.
 //!
-//! Envoy is the model: each module says where it follows which part of it, and the oracle in
-//! `tests/` compares with a real one. Differences, on purpose: a retry takes a host not yet tried
-//! where there is one, however often the balancer draws one that was; limits and ejections
-//! survive changes of a cluster's configuration.
+//! The behavior follows Envoy. Each module names the part of Envoy that it reproduces, and the parity tests in
+//! `tests/envoy-parity` compare it with a real Envoy. Intentional differences: a retry uses a host that has not been
+//! attempted if there is one, however often the load balancer selects an attempted one; circuit breaker counts and
+//! ejections survive changes to a cluster's configuration.
 //!
-//! Deliberately not here: connections and their pools (but for what they are allowed,
-//! [`upstream::admit`]), TLS, bodies, logs and metrics, active health checks.
+//! Non-goals: connections and connection pools (except for their admission, [`upstream::admit`]), TLS, bodies, logs and
+//! metrics, and active health checks.
 
 #![forbid(unsafe_code)]
 

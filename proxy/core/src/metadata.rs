@@ -1,4 +1,4 @@
-//! What filters have found out about a request, for those after them: Envoy's dynamic metadata, and its matchers.
+//! Envoy's dynamic metadata, through which filters pass values to later filters, and its matchers.
 
 use std::sync::Arc;
 
@@ -7,19 +7,19 @@ use serde_json::Value;
 use crate::config::StringMatcher;
 use crate::route::matches_string;
 
-/// Values by the filter that wrote them and a key.
+/// Dynamic metadata: values indexed by filter namespace and key.
 #[derive(Clone, Debug, Default)]
 pub struct Metadata(Vec<(&'static str, Arc<str>, Arc<Value>)>);
 
 impl Metadata {
-    /// Takes the place of what had that key.
+    /// Sets a value, replacing any previous value for the same filter and key.
     pub fn set(&mut self, filter: &'static str, key: Arc<str>, value: Arc<Value>) {
         self.0
             .retain(|(of, named, _)| *of != filter || *named != key);
         self.0.push((filter, key, value));
     }
 
-    /// The value that keys lead to, each into the object before it.
+    /// Returns the value at a path of keys into nested objects.
     #[must_use]
     pub fn get(&self, filter: &str, path: &[Arc<str>]) -> Option<&Value> {
         let (first, rest) = path.split_first()?;
@@ -35,18 +35,18 @@ impl Metadata {
 /// Envoy's `MetadataMatcher`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct MetadataMatcher {
-    /// Who wrote the value.
+    /// The metadata namespace, which is the name of the filter that wrote the value.
     pub filter: Arc<str>,
-    /// The keys that lead to it.
+    /// The path of keys to the value.
     pub path: Vec<Arc<str>>,
-    /// What it must be.
+    /// The condition on the value.
     pub value: ValueMatch,
-    /// Whether the answer is turned around.
+    /// Whether the result is inverted.
     pub invert: bool,
 }
 
 impl MetadataMatcher {
-    /// Whether the value is as it says.
+    /// Returns true if the metadata matches.
     #[must_use]
     pub fn matches(&self, metadata: &Metadata) -> bool {
         let value = metadata.get(&self.filter, &self.path);
@@ -54,24 +54,24 @@ impl MetadataMatcher {
     }
 }
 
-/// What a value must be. One that is absent is none of these.
+/// A condition on a metadata value. An absent value never matches.
 #[derive(Clone, Debug, PartialEq)]
 pub enum ValueMatch {
-    /// Anything; with false nothing, as Envoy has it.
+    /// Matches any value if true. As in Envoy, it matches nothing if false.
     Present(bool),
-    /// JSON's null.
+    /// Matches JSON null.
     Null,
-    /// This truth.
+    /// Matches this boolean.
     Bool(bool),
-    /// This number.
+    /// Matches this number.
     Number(f64),
-    /// A number from the first to below the second.
+    /// Matches a number in the half-open range `[start, end)`.
     Range(f64, f64),
-    /// Such a text.
+    /// Matches a string that satisfies the matcher.
     String(StringMatcher),
-    /// A list with such an element.
+    /// Matches a list that contains a matching element.
     Element(Box<ValueMatch>),
-    /// One of these.
+    /// Matches if any of the conditions matches.
     OneOf(Vec<ValueMatch>),
 }
 

@@ -1,22 +1,22 @@
-//! Names to positions in one hash and, nearly always, one comparison. Cluster names share long
-//! beginnings (`outbound|80||…`), which makes ordered maps slow.
+//! A hash index from names to positions. A lookup takes one hash and almost always one comparison. Ordered maps are
+//! slow for cluster names, which share long prefixes such as `outbound|80||`.
 
 use std::sync::Arc;
 
 use twox_hash::XxHash64;
 
-/// An index over distinct names; a name's position is its place in the order given.
+/// An index of distinct names, which maps each name to its position in the input order.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct NameIndex {
     names: Vec<Arc<str>>,
-    /// Open addressing with linear probing; `EMPTY` where there is none, at most half full.
+    /// An open-addressing table with linear probing, at most half full. Unused slots contain `EMPTY`.
     table: Vec<u32>,
 }
 
 const EMPTY: u32 = u32::MAX;
 
 impl NameIndex {
-    /// Indexes `names`.
+    /// Builds an index of `names`.
     #[must_use]
     pub fn new(names: impl Iterator<Item = Arc<str>>) -> NameIndex {
         let names: Vec<Arc<str>> = names.collect();
@@ -32,7 +32,7 @@ impl NameIndex {
         NameIndex { names, table }
     }
 
-    /// The position of `name`.
+    /// Returns the position of `name`.
     #[must_use]
     pub fn find(&self, name: &str) -> Option<usize> {
         if self.names.is_empty() {

@@ -1,12 +1,12 @@
-//! Outlier detection: which hosts are taken out of the way, and when they return.
+//! Outlier detection: ejects failing hosts from load balancing and later un-ejects them.
 //!
-//! Consecutive failures act at once, on the count's equality with its limit. Success rates,
-//! failure percentages and returns are the sweep's. Source of the rules: Envoy's
-//! `outlier_detection_impl.cc` and its reference documentation.
+//! Consecutive failures eject a host immediately, when the count equals its threshold. Success rate and failure
+//! percentage checks and un-ejection run in the periodic sweep. The rules follow Envoy's `outlier_detection_impl.cc`
+//! and its reference documentation.
 //!
-//! **Invariants:** 100·ejected ≤ cap·hosts after every ejection (but for the one host that
-//! `always_eject_one_host` allows); a host returns only at a sweep, and not before
-//! min(base·n, max) + jitter have passed since its ejection.
+//! **Invariants:** after every ejection, 100 × ejected ≤ `max_ejection_percent` × hosts, except for the one host that
+//! `always_eject_one_host` allows. A host is un-ejected only by a sweep, and not before min(base × n, max) + jitter has
+//! passed since its ejection.
 
 mod monitor;
 mod sweep;
@@ -25,53 +25,53 @@ use crate::planted;
 use crate::time::Nanos;
 use crate::upstream::Host;
 
-/// What happened to a request, as the detector counts it.
+/// The result of a request or connection, as reported to the detector.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// The host answered with this status (gRPC statuses mapped to HTTP's).
+    /// The host responded with this status. gRPC statuses are mapped to HTTP statuses.
     Status(u16),
-    /// The connection was made; says nothing about the request.
+    /// The connection was established, and the result of the request is still unknown.
     Connected,
-    /// The connection was made and that is all there is (TCP).
+    /// The connection was established, which is the final result for a TCP proxy.
     ConnectedFinal,
     /// Connecting failed, or the stream was reset.
     ConnectFailed,
-    /// The host took too long; a status where the timeout's answer is another than 504.
+    /// The request timed out. Contains the status of the timeout reply if it is not 504.
     Timeout(Option<u16>),
 }
 
-/// Why a host was ejected.
+/// The reason for an ejection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reason {
-    /// Consecutive 5xx.
+    /// Too many consecutive 5xx responses.
     Consecutive5xx,
-    /// Consecutive 502, 503, 504.
+    /// Too many consecutive 502, 503 or 504 responses.
     ConsecutiveGatewayFailure,
-    /// Consecutive local failures.
+    /// Too many consecutive local origin failures.
     ConsecutiveLocalOriginFailure,
-    /// Success rate.
+    /// The success rate is too far below the cluster's mean.
     SuccessRate,
-    /// Success rate of local origin.
+    /// The local origin success rate is too far below the cluster's mean.
     SuccessRateLocalOrigin,
-    /// Failure percentage.
+    /// The failure percentage reached its threshold.
     FailurePercentage,
-    /// Failure percentage of local origin.
+    /// The local origin failure percentage reached its threshold.
     FailurePercentageLocalOrigin,
 }
 
-/// What the detector did.
+/// A change in the ejection state of a host.
 #[derive(Clone, Debug)]
 pub enum EjectionEvent {
     /// A host was ejected.
     Ejected {
-        /// Which.
+        /// The ejected host.
         host: Arc<Host>,
-        /// Why.
+        /// The reason for the ejection.
         reason: Reason,
     },
-    /// A host returned.
+    /// A host was un-ejected.
     Unejected {
-        /// Which.
+        /// The un-ejected host.
         host: Arc<Host>,
     },
 }
@@ -98,7 +98,7 @@ impl std::fmt::Display for EjectionEvent {
     }
 }
 
-/// Counters.
+/// The outlier detection statistics of a cluster.
 #[derive(Debug, Default)]
 pub struct Counters {
     overflow: AtomicU64,
@@ -106,7 +106,7 @@ pub struct Counters {
     enforced: [AtomicU64; REASONS.len()],
 }
 
-/// Reasons with the names of their counters, detected and enforced.
+/// Each reason with the names of its "detected" and "enforced" counters.
 const REASONS: [(Reason, &str, &str); 7] = [
     (
         Reason::Consecutive5xx,
@@ -146,7 +146,7 @@ const REASONS: [(Reason, &str, &str); 7] = [
 ];
 
 impl Counters {
-    /// Every counter by Envoy's name after `cluster.NAME.outlier_detection.`, in a fixed order.
+    /// Returns all counters in a fixed order, each with Envoy's name after `cluster.NAME.outlier_detection.`.
     pub fn iter(&self) -> impl Iterator<Item = (&'static str, u64)> {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let total = self.enforced.iter().map(read).sum();
@@ -165,7 +165,7 @@ impl Counters {
     }
 
     fn add(counters: &[AtomicU64; REASONS.len()], reason: Reason) {
-        // The reasons are listed in the order of their declaration.
+        // `REASONS` lists the reasons in declaration order.
         counters[reason as usize].fetch_add(1, Ordering::Relaxed);
     }
 }
@@ -177,19 +177,18 @@ struct State {
     next_sweep: Nanos,
 }
 
-/// The detector of one cluster. Requests report to it from any worker; ejections and sweeps take
-/// its lock.
+/// The outlier detector of one cluster. Any worker can report results to it. Only ejections and sweeps take its lock.
 #[derive(Debug)]
 pub struct Detector {
     config: OutlierDetection,
     state: Mutex<State>,
     generation: Arc<AtomicU64>,
-    /// Counters.
+    /// The detector's statistics.
     pub counters: Counters,
 }
 
 impl Detector {
-    /// A detector over `hosts`; `generation` rises with every change of a host's health.
+    /// Creates a detector for `hosts`. It increments `generation` whenever the health of a host changes.
     #[must_use]
     pub fn new(
         config: OutlierDetection,
@@ -210,32 +209,31 @@ impl Detector {
         }
     }
 
-    /// The settings.
+    /// Returns the outlier detection settings.
     #[must_use]
     pub fn config(&self) -> &OutlierDetection {
         &self.config
     }
 
-    /// Hosts ejected now.
+    /// Returns the number of currently ejected hosts.
     #[must_use]
     pub fn ejected(&self) -> u32 {
         self.lock().ejected
     }
 
-    /// Hosts there are.
+    /// Returns the total number of hosts.
     #[must_use]
     pub fn hosts(&self) -> usize {
         self.lock().hosts.len()
     }
 
-    /// When the next sweep is due.
+    /// Returns when the next sweep is due.
     #[must_use]
     pub fn next_sweep(&self) -> Nanos {
         self.lock().next_sweep
     }
 
-    /// Takes other hosts; those that stay keep their state, an ejected one that goes no longer
-    /// counts.
+    /// Replaces the host set. Remaining hosts keep their state, and a removed host stops counting as ejected.
     pub fn set_hosts(&self, hosts: Vec<Arc<Host>>) {
         let mut state = self.lock();
         state.ejected = count_ejected(&hosts);
@@ -243,7 +241,7 @@ impl Detector {
         self.generation.fetch_add(1, Ordering::Release);
     }
 
-    /// Counts what happened to a request to `host`, and ejects it where that was one too many.
+    /// Records the result of a request to `host`, and ejects the host if that reaches a consecutive failure threshold.
     pub fn report(
         &self,
         host: &Arc<Host>,
@@ -289,7 +287,7 @@ impl Detector {
         change
     }
 
-    /// The consecutive counters of answers; which of them reached their limit.
+    /// Updates the consecutive failure counters for a response status, and returns the thresholds that were reached.
     fn count_status(&self, host: &Host, status: u16) -> Option<[Option<Reason>; 2]> {
         if status < 500 {
             host.monitor.external_success();
@@ -322,7 +320,7 @@ impl Detector {
         })
     }
 
-    /// Ejects `host` if the cap and the enforcement draw allow.
+    /// Ejects `host` if `max_ejection_percent` and the enforcement percentage allow it. Returns true if it was ejected.
     fn eject(
         &self,
         state: &mut State,
@@ -338,7 +336,7 @@ impl Detector {
         } else {
             state.ejected + 1
         };
-        // 100·(ejected + 1)/hosts ≤ cap, without rounding.
+        // Checks 100 × (ejected + 1) / hosts ≤ cap without rounding.
         let mut allowed = 100 * u64::from(counted) <= cap * state.hosts.len() as u64;
         if self.config.always_eject_one_host {
             allowed |= state.ejected == 0;

@@ -1,40 +1,41 @@
-//! Bugs that the simulator must find, each only while its switch is on. Nothing but the simulator and the tests
-//! switches one on; the switches are in every build, so that what is simulated is what ships.
+//! Deliberately planted bugs that the simulator must detect, each behind a runtime switch. Only the simulator and tests
+//! enable them. The switches exist in every build, so that the simulated code is the code that ships.
 
 use std::cell::Cell;
 
-/// A bug of old, and the property that catches it.
+/// A planted bug. Each variant documents the simulator property that detects it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u32)]
 pub enum Bug {
     /// One host more than the cap is ejected. Property: ejected ≤ cap.
     EjectionCapOffByOne = 1,
-    /// Hosts return between sweeps. Property: un-ejection only at sweeps.
+    /// Hosts are un-ejected between sweeps. Property: un-ejection happens only at sweeps.
     UnejectBetweenSweeps = 1 << 1,
-    /// A cancelled request keeps its place among the waiting. Property: idle means no tokens.
+    /// A cancelled request leaks its pending request permit. Property: an idle proxy holds no permits.
     LeakedPendingSlot = 1 << 2,
-    /// A retry goes where the last attempt went. Property: never a host already tried.
+    /// A retry uses the same host as the previous attempt. Property: a retry never uses a previously attempted host.
     RetrySameHost = 1 << 3,
     /// A removed or draining endpoint still gets requests. Property: no request to a host that is
     /// not in the configuration.
     StaleEndpointAfterDrain = 1 << 4,
-    /// One healthy host too few is counted when panic is decided. Property: without panic,
-    /// unhealthy hosts get nothing.
+    /// The panic mode check counts one healthy host too few. Property: unhealthy hosts receive no requests outside
+    /// panic mode.
     PanicMiscount = 1 << 5,
-    /// A pool at the connection limit opens a connection for each waiting request. Property:
-    /// connections ≤ limit, but for one each host.
+    /// A pool at the connection limit opens a connection for each pending request. Property: connections ≤ limit,
+    /// except for one per host.
     HalfOpenStampede = 1 << 6,
-    /// One retry more than the budget. Property: retries ≤ budget.
+    /// One retry more than the budget is admitted. Property: retries ≤ budget.
     BudgetOverflow = 1 << 7,
-    /// Routes change before the clusters they name. Property: configuration is never half
-    /// applied.
+    /// Routes are updated before the clusters that they refer to. Property: configuration is never partially applied.
     NonAtomicSubsetSwitch = 1 << 8,
-    /// Whoever has a certificate of the mesh is taken for the endpoint. Property: requests reach only whom they are for.
+    /// Any certificate of the mesh is accepted as the endpoint's identity. Property: requests reach only their intended
+    /// workload.
     AnyServerIdentity = 1 << 9,
-    /// A certificate is kept until its stream ends. Property: none runs out while servers answer.
+    /// A certificate is not renewed until its stream ends. Property: no certificate expires while the servers are
+    /// reachable.
     NoRenewal = 1 << 10,
-    /// Who does not begin TLS is served in the clear by the chain for those who do. Property: nobody without an identity
-    /// reaches a strict workload.
+    /// Plaintext connections are served by the TLS filter chain. Property: no client without an identity reaches a
+    /// workload with strict mTLS.
     PlaintextLetIn = 1 << 11,
 }
 
@@ -54,12 +55,12 @@ pub const ALL: &[(Bug, &str)] = &[
     (Bug::PlaintextLetIn, "plaintext-let-in"),
 ];
 
-// One a thread: a simulation is one thread, and tests beside each other do not meet.
+// The switches are thread-local, because a simulation runs on one thread and parallel tests must not affect each other.
 thread_local! {
     static ON: Cell<u32> = const { Cell::new(0) };
 }
 
-/// Switches a bug on or off for what this thread decides.
+/// Enables or disables a bug for the current thread.
 pub fn set(bug: Bug, on: bool) {
     ON.set(if on {
         ON.get() | bug as u32
@@ -68,7 +69,7 @@ pub fn set(bug: Bug, on: bool) {
     });
 }
 
-/// Whether it is on.
+/// Returns true if the bug is enabled on the current thread.
 #[must_use]
 pub fn is_enabled(bug: Bug) -> bool {
     ON.get() & bug as u32 != 0

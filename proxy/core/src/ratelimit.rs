@@ -1,7 +1,6 @@
-//! Rate limits: descriptors of a request, and the local token bucket.
+//! Rate limiting: request descriptors and the local token bucket.
 //!
-//! A bucket refills continuously: tokens are a function of time, not of ticks (Envoy's
-//! `AtomicTokenBucketImpl`).
+//! A bucket refills continuously instead of at timer ticks, like Envoy's `AtomicTokenBucketImpl`.
 
 mod bucket;
 mod descriptor;

@@ -1,4 +1,4 @@
-//! Whether somebody may do what he asks for: Envoy's RBAC, with its words for refusals.
+//! RBAC policy evaluation, compatible with Envoy's `rbac` filters, including their response code details.
 
 mod index;
 
@@ -13,34 +13,34 @@ use crate::head::RequestHead;
 use crate::metadata::Metadata;
 use crate::route::{matches_any, matches_header, matches_string};
 
-/// Under which name trials of requests write metadata,
+/// Dynamic metadata namespace to which the HTTP RBAC filter writes shadow results.
 pub const HTTP_FILTER_NAME: &str = "envoy.filters.http.rbac";
-/// and those of connections.
+/// Dynamic metadata namespace to which the network RBAC filter writes shadow results.
 pub const NETWORK_FILTER_NAME: &str = "envoy.filters.network.rbac";
 
-/// Whoever asks, and what for.
+/// Attributes of the request or connection to authorize.
 #[derive(Clone, Copy, Debug)]
 pub struct RbacContext<'a> {
-    /// The request; none where bytes are passed on as they are.
+    /// The request head, or `None` for a TCP connection.
     pub head: Option<&'a RequestHead>,
-    /// The directly connected peer.
+    /// IP address of the directly connected peer.
     pub peer: IpAddr,
-    /// The client, by `x-forwarded-for` where that is trusted.
+    /// IP address of the original client, taken from `x-forwarded-for` if that header is trusted.
     pub client: IpAddr,
-    /// Where the connection was meant to go.
+    /// Original destination of the connection.
     pub destination: SocketAddr,
-    /// The name that the client asked for by TLS.
+    /// The SNI that the client sent.
     pub server_name: Option<&'a str>,
-    /// Whether it is TLS that ends here.
+    /// True if this proxy terminates TLS for the connection.
     pub tls: bool,
-    /// The client's certificate, which was found good.
+    /// The verified client certificate.
     pub certificate: Option<&'a PeerCertificate>,
-    /// What earlier filters found out.
+    /// Dynamic metadata set by earlier filters.
     pub metadata: &'a Metadata,
 }
 
 impl RbacContext<'_> {
-    /// All that his certificate calls him.
+    /// Returns the principal names in the client certificate: URI SANs, DNS SANs and the subject.
     fn principal_names(&self) -> impl Iterator<Item = &str> {
         let all = self.certificate.into_iter().flat_map(|certificate| {
             certificate
@@ -53,38 +53,39 @@ impl RbacContext<'_> {
     }
 }
 
-/// What was decided about somebody, for statistics and the log.
+/// The decision of an authentication or authorization filter, for statistics and the access log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Whether policies let him pass.
+    /// Whether the RBAC policies allowed the request.
     Rbac(bool),
-    /// The policy of this name wants him noted.
+    /// The named audit policy (action `LOG`) matched.
     Audited(Arc<str>),
-    /// What policies on trial would have done.
+    /// The result of the shadow rules.
     Shadow(ShadowResult),
-    /// Whether his tokens, or their absence, let him pass.
+    /// Whether JWT authentication allowed the request.
     Jwt(bool),
 }
 
-/// What came of a [`ShadowRules`].
+/// The result of evaluating [`ShadowRules`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShadowResult {
-    /// The trial's.
+    /// Stat prefix of the shadow rules.
     pub prefix: Arc<str>,
-    /// Whether he would have been refused.
+    /// True if the rules would have denied the request.
     pub denied: bool,
-    /// The first policy that is for him.
+    /// Name of the first matching policy.
     pub policy: Option<Arc<str>>,
 }
 
 impl ShadowResult {
-    /// Envoy's word for it.
+    /// Returns the value of Envoy's `shadow_engine_result`.
     #[must_use]
     pub fn result(&self) -> &'static str {
         if self.denied { "denied" } else { "allowed" }
     }
 
-    /// Writes it where later filters look: by this Istio chooses whom an authorizer is asked about.
+    /// Writes the result to dynamic metadata for later filters. Istio uses it to select the requests that are sent to
+    /// an ext_authz provider.
     pub fn write_metadata(&self, filter: &'static str, metadata: &mut Metadata) {
         let mut set = |key: &str, value: &str| {
             metadata.set(
@@ -100,7 +101,7 @@ impl ShadowResult {
     }
 }
 
-/// Whether he is refused, and the name of the first policy that is for him.
+/// Returns whether the request is denied, and the name of the first matching policy.
 fn decide<'a>(rules: &'a AccessRules, context: &RbacContext<'_>) -> (bool, Option<&'a Arc<str>>) {
     let found = rules
         .index
@@ -113,7 +114,7 @@ fn decide<'a>(rules: &'a AccessRules, context: &RbacContext<'_>) -> (bool, Optio
     (denied, found.map(|at| &rules.policies[at].name))
 }
 
-/// The verdict, and why he may not, in Envoy's words.
+/// Evaluates the rules. Returns the verdict and, if the request is denied, Envoy's response code details.
 #[must_use]
 pub fn evaluate(rules: &AccessRules, context: &RbacContext<'_>) -> (Verdict, Option<String>) {
     match decide(rules, context) {
@@ -133,13 +134,13 @@ pub fn evaluate(rules: &AccessRules, context: &RbacContext<'_>) -> (Verdict, Opt
     }
 }
 
-/// Why he may not; none if he may.
+/// Returns the response code details if the rules deny the request, or `None` if they allow it.
 #[must_use]
 pub fn denial_details(rules: &AccessRules, context: &RbacContext<'_>) -> Option<String> {
     evaluate(rules, context).1
 }
 
-/// What rules would do with him.
+/// Evaluates shadow rules, which are not enforced.
 #[must_use]
 pub fn evaluate_shadow(shadow: &ShadowRules, context: &RbacContext<'_>) -> ShadowResult {
     let (denied, policy) = decide(&shadow.rules, context);

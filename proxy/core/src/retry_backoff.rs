@@ -1,4 +1,5 @@
-//! Retries: what is retried, how often, after how long, and where.
+//! Retry state of a request: retry conditions, retry limits, jittered exponential backoff and previously attempted
+//! hosts.
 
 mod condition;
 
@@ -27,20 +28,20 @@ const RETRIABLE_CODES: HeaderName = HeaderName::from_static("x-envoy-retriable-s
 const RETRIABLE_HEADERS: HeaderName = HeaderName::from_static("x-envoy-retriable-header-names");
 const RATE_LIMITED: HeaderName = HeaderName::from_static("x-envoy-ratelimited");
 
-/// What is decided about a try that failed or was answered.
+/// The retry decision for a failed attempt or a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Decision {
-    /// The answer stands.
+    /// The result does not meet any retry condition.
     No,
-    /// Again, after this long.
+    /// Retry after this backoff.
     After(Duration),
-    /// It would be, but the retries are used up.
+    /// The result is retriable, but the request has used all its retries.
     LimitExceeded,
-    /// It would be, but the limit or budget refuses.
+    /// The result is retriable, but the cluster's retry circuit breaker or retry budget is exhausted.
     Overflow,
 }
 
-/// A request's retries.
+/// The retry state of one request.
 #[derive(Debug)]
 pub struct RetryState {
     policy: Arc<RetryPolicy>,
@@ -48,16 +49,16 @@ pub struct RetryState {
     remaining: u64,
     extra_codes: Vec<u16>,
     extra_headers: Vec<HeaderName>,
-    /// The bound of the next back-off, milliseconds.
+    /// Upper bound of the next backoff in milliseconds.
     backoff_bound_ms: u64,
-    /// The place of the retry that waits or is under way.
+    /// The circuit breaker permit of the retry that is in backoff or in flight.
     permit: Option<Permit>,
     tried: Vec<Arc<Host>>,
 }
 
 impl RetryState {
-    /// The retries of a request, whose headers that ask for some are taken out; none where
-    /// nothing would be retried. `asks` is whether there may be any such header.
+    /// Creates the retry state for a request and removes its `x-envoy-*` retry headers. Returns `None` if no retry
+    /// condition is set. `has_control_headers` is false if the request cannot have such headers.
     pub fn of(
         policy: Option<&Arc<RetryPolicy>>,
         head: &mut RequestHead,
@@ -140,30 +141,30 @@ impl RetryState {
         }
     }
 
-    /// The policy.
+    /// Returns the retry policy.
     #[must_use]
     pub fn policy(&self) -> &RetryPolicy {
         &self.policy
     }
 
-    /// Whether there may be another try.
+    /// Returns true if another attempt is possible.
     #[must_use]
     pub fn can_retry(&self) -> bool {
         self.on != RetryOn::default() && self.remaining > 0
     }
 
-    /// Hosts that were tried.
+    /// Returns the previously attempted hosts.
     #[must_use]
     pub fn tried(&self) -> &[Arc<Host>] {
         &self.tried
     }
 
-    /// Remembers a host that was tried.
+    /// Records an attempted host.
     pub fn record_host(&mut self, host: &Arc<Host>) {
         self.tried.push(host.clone());
     }
 
-    /// Decides about an answer.
+    /// Decides whether to retry after a response head.
     pub fn on_head(
         &mut self,
         status: u16,
@@ -179,8 +180,8 @@ impl RetryState {
         self.try_schedule_retry(requested, limits, rng)
     }
 
-    /// Decides about a try that broke before it was answered. `started` is whether the request
-    /// reached the host at all.
+    /// Decides whether to retry an attempt that failed before a response. `started` is true if the request was sent to
+    /// the host.
     pub fn on_reset(
         &mut self,
         reason: ResetReason,
@@ -224,7 +225,8 @@ impl RetryState {
         ClusterStats::inc(&limits.stats.upstream_rq_retry);
         if let Some(requested) = requested {
             ClusterStats::inc(&limits.stats.upstream_rq_retry_backoff_ratelimited);
-            // At least what was asked, and up to half as long again, so that not all come at once.
+            // Wait at least as long as the response specified, plus up to 50% jitter, so that retries do not arrive all
+            // at once.
             let min_ms = millis(requested);
             let jitter_ms = rng.next_u64() % (min_ms / 2).max(1);
             return Decision::After(Duration::from_millis(min_ms.saturating_add(jitter_ms)));
@@ -232,7 +234,7 @@ impl RetryState {
         ClusterStats::inc(&limits.stats.upstream_rq_retry_backoff_exponential);
         let bound = self.backoff_bound_ms;
         let max = millis(self.policy.max_interval).max(1);
-        // As Envoy: doubled while that stays within the maximum, then the maximum itself.
+        // As in Envoy, the bound doubles until it reaches the maximum.
         self.backoff_bound_ms = if bound < max / 2 { bound * 2 } else { max };
         Decision::After(Duration::from_millis(rng.next_u64() % bound))
     }
@@ -274,7 +276,7 @@ impl RetryState {
         self.on.matches_grpc_status(headers)
     }
 
-    /// How long the answer asks to wait; none where it does not, or for too long.
+    /// Returns the backoff that the response headers specify, or `None` if there is none or it exceeds the maximum.
     fn rate_limited_backoff(&self, headers: &Headers, unix_nanos: u64) -> Option<Duration> {
         let limited = self.policy.rate_limited_back_off.as_ref()?;
         limited.reset_headers.iter().find_map(|reset| {
@@ -291,14 +293,14 @@ impl RetryState {
     }
 }
 
-/// What bounds retries.
+/// The cluster state that limits and counts retries.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits<'a> {
-    /// The cluster's breaker.
+    /// The cluster's circuit breaker.
     pub breaker: &'a CircuitBreaker,
-    /// The cluster's counters.
+    /// The cluster's statistics.
     pub stats: &'a ClusterStats,
-    /// The request's priority.
+    /// The request's routing priority.
     pub priority: Priority,
 }
 

@@ -1,4 +1,4 @@
-//! Rewriting of authorities and paths, and redirects.
+//! Host and path rewrites, and redirect locations.
 
 use http::uri::PathAndQuery;
 use http::{HeaderName, HeaderValue};
@@ -10,27 +10,27 @@ use crate::head::RequestHead;
 use crate::headers::Headers;
 use crate::route::MatchedRoute;
 
-/// The path before it was rewritten.
+/// Header that preserves the path from before a rewrite.
 pub(crate) const ORIGINAL_PATH: HeaderName = HeaderName::from_static("x-envoy-original-path");
-/// The authority before it was rewritten.
+/// Header that preserves the authority from before a rewrite.
 pub(crate) const ORIGINAL_HOST: HeaderName = HeaderName::from_static("x-envoy-original-host");
 const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 
-/// Sets the authority; one that is no header value changes nothing.
+/// Sets the authority. An invalid header value is ignored.
 pub(crate) fn set_authority(head: &mut RequestHead, authority: &str) {
     if let Ok(value) = HeaderValue::from_str(authority) {
         head.authority = value;
     }
 }
 
-/// Sets path and query; what is no path changes nothing.
+/// Sets the path and query string. An invalid path is ignored.
 pub(crate) fn set_path(head: &mut RequestHead, path: &str) {
     if let Ok(path) = PathAndQuery::try_from(path) {
         head.path = path;
     }
 }
 
-/// Takes a parameter out of the query, and adds it anew where there is a value.
+/// Removes a query parameter, and appends it with the new value if there is one.
 pub(crate) fn set_parameter(head: &mut RequestHead, name: &str, value: Option<&str>) {
     let is_other = |pair: &&str| {
         let written = pair.split('=').next().unwrap_or_default();
@@ -49,7 +49,7 @@ pub(crate) fn set_parameter(head: &mut RequestHead, name: &str, value: Option<&s
     set_path(head, &path);
 }
 
-/// Sets another authority, keeping the old where it is wanted.
+/// Replaces the authority, and optionally preserves the previous one in `x-forwarded-host` and `x-envoy-original-host`.
 pub(crate) fn replace_authority(
     head: &mut RequestHead,
     authority: &str,
@@ -68,7 +68,7 @@ pub(crate) fn replace_authority(
     set_authority(head, authority);
 }
 
-/// Appends to `x-forwarded-host` what is not its last already.
+/// Appends a host to `x-forwarded-host`, unless it is already the last entry.
 fn append_forwarded(headers: &mut Headers, host: &HeaderValue) {
     let existing = headers
         .get(&FORWARDED_HOST)
@@ -87,7 +87,7 @@ fn append_forwarded(headers: &mut Headers, host: &HeaderValue) {
     }
 }
 
-/// The authority that the action gives, but for the chosen host's name, which comes later.
+/// Applies the route's host rewrite. Automatic host rewrite happens later, after a host has been selected.
 pub(crate) fn rewrite_authority(
     matched_route: &MatchedRoute,
     head: &mut RequestHead,
@@ -96,7 +96,8 @@ pub(crate) fn rewrite_authority(
     let Some(forward) = matched_route.forward() else {
         return;
     };
-    // The weighted cluster's comes first and unremarked; the action's may replace it.
+    // The weighted cluster's rewrite is applied first, without preserving the original. The route action's rewrite may
+    // override it.
     if let Some(literal) = matched_route
         .weighted()
         .and_then(|weighted| weighted.host_rewrite_literal.as_ref())
@@ -122,7 +123,7 @@ pub(crate) fn rewrite_authority(
     }
 }
 
-/// Rewrites the path as the action says.
+/// Applies the route's path rewrite.
 pub(crate) fn rewrite_path(
     forward: &RouteForward,
     route: &Route,
@@ -148,7 +149,7 @@ fn change_path(head: &mut RequestHead, path: &str, keep_original: bool) {
     set_path(head, path);
 }
 
-/// Path and query with another beginning in place of what the route matched.
+/// Returns the path and query string with the part that the route matched replaced by `prefix`.
 fn with_prefix(route: &Route, head: &RequestHead, prefix: &str) -> String {
     let whole = head.path.as_str();
     let matched = match &route.matches.path {
@@ -161,7 +162,7 @@ fn with_prefix(route: &Route, head: &RequestHead, prefix: &str) -> String {
     format!("{prefix}{}", whole.get(matched..).unwrap_or(""))
 }
 
-/// Another path with the same query.
+/// Returns `path` with the request's query string appended.
 fn with_path(head: &RequestHead, path: &str) -> String {
     match head.path.query() {
         Some(query) => format!("{path}?{query}"),
@@ -173,8 +174,8 @@ fn replace(rewrite: &RegexRewrite, text: &str) -> String {
     rewrite.pattern.replace_all(text, &rewrite.substitution)
 }
 
-/// Where a redirect leads. The head's path is changed as a rewrite would, as Envoy does before it
-/// answers.
+/// Returns the location of a redirect. Like Envoy, it first applies the prefix or regular expression rewrite to the
+/// request's path.
 pub(crate) fn redirect(
     redirect: &Redirect,
     route: &Route,
@@ -195,7 +196,7 @@ pub(crate) fn redirect(
     location(redirect, head)
 }
 
-/// Where a request that must use TLS is sent.
+/// Returns the HTTPS location for a plaintext request that requires TLS.
 pub(crate) fn https_location(head: &RequestHead) -> String {
     let redirect = Redirect {
         status: http::StatusCode::MOVED_PERMANENTLY,
@@ -244,8 +245,8 @@ fn location(redirect: &Redirect, head: &RequestHead) -> String {
     out
 }
 
-/// The request's host, without its port where the redirect brings its own or where it is the
-/// default port of a scheme that changes.
+/// Returns the request's host for a redirect. The port is dropped if the redirect sets its own, or if it is the default
+/// port of a scheme that changes.
 fn host_for<'a>(head: &'a RequestHead, scheme: &str, other_port: bool) -> &'a str {
     let host = head.authority();
     let end = if host.starts_with('[') {

@@ -1,8 +1,7 @@
-//! Which virtual host and route a request takes, and which of several clusters.
+//! Route matching: selects the virtual host, route and weighted cluster for a request.
 //!
-//! Virtual hosts are found by the authority, routes in order: the first that matches is taken.
-//! One number a request, drawn at its beginning, decides shares (`runtime_fraction`), weighted
-//! clusters and mirrors alike, as Envoy's stream identifier does.
+//! The virtual host is selected by the authority, and then the first matching route is used. As with Envoy's stream ID,
+//! one random value per request decides `runtime_fraction` matches, weighted clusters and mirroring.
 
 mod describe;
 mod domains;

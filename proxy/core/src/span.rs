@@ -1,7 +1,7 @@
-//! A request's place in a trace, read from its headers and written into them: W3C's Trace Context, and Zipkin's B3.
+//! Trace context propagation: reads and writes W3C Trace Context and Zipkin B3 headers.
 //!
-//! The first proxy decides whether a trace is kept, and all after it follow. Applications pass on the headers of one
-//! family or the other, so both are read and both are written; of two that disagree, W3C's counts.
+//! The first proxy makes the sampling decision, and all later proxies follow it. Applications may propagate either
+//! header format, so both are read and both are written. If they disagree, W3C takes precedence.
 
 use http::{HeaderName, HeaderValue};
 use rand_core::RngCore;
@@ -19,32 +19,32 @@ static B3_FLAGS: HeaderName = HeaderName::from_static("x-b3-flags");
 static CLIENT_TRACE: HeaderName = HeaderName::from_static("x-client-trace-id");
 static FORCE_TRACE: HeaderName = HeaderName::from_static("x-envoy-force-trace");
 
-/// A request's way through this proxy, in a trace that is kept.
+/// The IDs of this proxy's span in a sampled trace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SpanIds {
-    /// Of the whole trace.
+    /// The trace ID.
     pub trace: u128,
-    /// Its own.
+    /// The ID of this span.
     pub span: u64,
-    /// Its caller's.
+    /// The ID of the caller's span.
     pub parent: Option<u64>,
 }
 
-/// What a caller says.
+/// The trace context that the caller sent.
 struct IncomingContext {
-    /// The trace, and his span.
+    /// The trace ID and the caller's span ID.
     ids: Option<(u128, u64)>,
     sampled: Option<bool>,
 }
 
-/// Begins a span, and makes it the parent of what comes after it. None where the trace is not kept.
+/// Starts a span and writes it to the headers as the parent of later spans. Returns `None` if the trace is not sampled.
 pub fn begin(tracing: &Tracing, headers: &mut Headers, rng: &mut dyn RngCore) -> Option<SpanIds> {
     let incoming = w3c(headers).unwrap_or_else(|| b3(headers));
     if incoming.sampled == Some(false) {
         return None;
     }
     let sampled = incoming.sampled.is_some() || should_sample(tracing, headers, rng);
-    // Zero is no identifier.
+    // Zero is not a valid ID.
     let mut random_id = || rng.next_u64().max(1);
     let (trace, parent) = incoming.ids.unzip();
     let trace = trace.unwrap_or_else(|| (u128::from(random_id()) << 64) | u128::from(random_id()));
@@ -104,7 +104,7 @@ fn w3c(headers: &Headers) -> Option<IncomingContext> {
     let version = hex(parts.next()?, 2)?;
     let ids = ids(hex(parts.next()?, 32)?, parts.next()?)?;
     let flags = hex(parts.next()?, 2)?;
-    // Later versions may say more.
+    // Later versions of `traceparent` may have additional fields.
     let is_valid = version != 0xff && (version > 0 || parts.next().is_none());
     is_valid.then_some(IncomingContext {
         ids: Some(ids),

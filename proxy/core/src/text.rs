@@ -1,4 +1,4 @@
-//! Numbers as text without an allocation of their own.
+//! Allocation-free formatting and parsing of decimal numbers.
 
 /// Appends `value` in decimal.
 pub(crate) fn number(value: u64, out: &mut String) {
@@ -19,7 +19,7 @@ pub(crate) fn number(value: u64, out: &mut String) {
     }
 }
 
-/// A decimal number as Envoy reads one from a header: digits alone, spaces around them ignored.
+/// Parses a decimal header value like Envoy: digits only, with surrounding whitespace ignored.
 pub(crate) fn parse_number(text: &str) -> Option<u64> {
     let text = text.trim();
     let digits = text.strip_prefix('+').unwrap_or(text);

@@ -1,4 +1,4 @@
-//! How long a request may take: the route's timeouts, those its headers ask for, and gRPC's.
+//! Request timeouts, derived from the route, the `x-envoy-*` request headers and `grpc-timeout`.
 
 use std::time::Duration;
 
@@ -18,22 +18,22 @@ const ALT_RESPONSE: HeaderName =
 const STREAM_DURATION: HeaderName = HeaderName::from_static("x-envoy-upstream-stream-duration-ms");
 const GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 
-/// A request's timeouts; none is unlimited.
+/// The upstream timeouts of a request. `None` is unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Timeouts {
-    /// From the request's end to the response's.
+    /// The route timeout, from the end of the request to the end of the response.
     pub global: Option<Duration>,
-    /// Of one attempt.
+    /// Timeout of one attempt.
     pub per_try: Option<Duration>,
-    /// Of an attempt's silence.
+    /// Idle timeout of one attempt.
     pub per_try_idle: Option<Duration>,
-    /// Of an attempt's whole life.
+    /// Maximum duration of an attempt's upstream stream.
     pub upstream_stream: Option<Duration>,
-    /// Whether a timeout is answered with 204 instead of 504.
+    /// Whether a timeout results in the status 204 instead of 504.
     pub alt_response: bool,
 }
 
-/// A duration in whole milliseconds, none where zero: zero means unlimited everywhere here.
+/// Truncates a timeout to whole milliseconds. Returns `None` for zero, which means unlimited.
 fn non_zero_millis(duration: Duration) -> Option<Duration> {
     let millis = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     (millis > 0).then(|| Duration::from_millis(millis))
@@ -46,8 +46,8 @@ fn take_millis(headers: &mut Headers, name: &HeaderName) -> Option<Option<Durati
 }
 
 impl Timeouts {
-    /// The timeouts of a request, whose headers that ask for some are taken out; `asks` is
-    /// whether there may be any.
+    /// Computes the timeouts of a request and removes its `x-envoy-*` timeout headers. `has_control_headers` is false
+    /// if the request cannot have such headers.
     pub(crate) fn of(
         forward: &RouteForward,
         policy: Option<&RetryPolicy>,
@@ -76,7 +76,7 @@ impl Timeouts {
         if has_control_headers {
             timeouts.apply_header_overrides(respect_expected, &mut head.headers);
         }
-        // One try that may take as long as everything needs no timeout of its own.
+        // A per-try timeout that is at least as long as the route timeout has no effect.
         if let (Some(per_try), Some(global)) = (timeouts.per_try, timeouts.global)
             && per_try >= global
         {
@@ -85,7 +85,7 @@ impl Timeouts {
         timeouts
     }
 
-    /// What the request's headers ask for.
+    /// Applies the timeouts that the request headers specify.
     fn apply_header_overrides(&mut self, respect_expected: bool, headers: &mut Headers) {
         let expected = respect_expected
             .then(|| headers.get(&EXPECTED_TIMEOUT))
@@ -110,8 +110,8 @@ impl Timeouts {
         self.alt_response = headers.remove(&ALT_RESPONSE).is_some();
     }
 
-    /// Tells the upstream how long it has: `x-envoy-expected-rq-timeout-ms`, and `grpc-timeout`
-    /// where the route limits that.
+    /// Sets the headers that pass the remaining time to the upstream: `x-envoy-expected-rq-timeout-ms`, and
+    /// `grpc-timeout` if the route limits it.
     pub(crate) fn set_upstream_headers(
         &self,
         forward: &RouteForward,
@@ -126,7 +126,7 @@ impl Timeouts {
         if let Some(global) = self.global {
             expected = match global.checked_sub(elapsed) {
                 Some(remaining) if !remaining.is_zero() => expected.min(remaining),
-                // Zero would be unlimited.
+                // Use 1 ms, because zero would mean unlimited.
                 _ => Duration::from_millis(1),
             };
         }
@@ -146,7 +146,7 @@ impl Timeouts {
     }
 }
 
-/// Whether the route's timeout is replaced by a stream duration that obeys `grpc-timeout`.
+/// Returns true if the route timeout is replaced by a maximum stream duration that honors `grpc-timeout`.
 fn uses_stream_duration(forward: &RouteForward) -> bool {
     forward
         .max_stream_duration
@@ -164,7 +164,7 @@ fn grpc_global(head: &RequestHead, max: Duration, offset: Option<Duration>) -> O
     }
 }
 
-/// The longest a whole stream may last: the route's, else the connection manager's.
+/// Returns the maximum stream duration of the route, or else that of the connection manager.
 pub(crate) fn max_stream_duration(
     hcm: &HttpConnectionManager,
     forward: Option<&RouteForward>,
@@ -192,7 +192,7 @@ pub(crate) fn max_stream_duration(
     hcm.max_stream_duration.and_then(non_zero_millis)
 }
 
-/// The time a stream may be silent: the route's, else the connection manager's.
+/// Returns the stream idle timeout of the route, or else that of the connection manager.
 pub(crate) fn stream_idle(
     hcm: &HttpConnectionManager,
     forward: Option<&RouteForward>,
@@ -204,7 +204,7 @@ pub(crate) fn stream_idle(
     )
 }
 
-/// `grpc-timeout`: at most eight digits and a unit.
+/// Parses the `grpc-timeout` header: at most eight digits and a unit.
 pub(crate) fn grpc_timeout(head: &RequestHead) -> Option<Duration> {
     let value = head.headers.get(&GRPC_TIMEOUT)?.to_str().ok()?;
     let unit = value.chars().last()?;
@@ -218,14 +218,14 @@ pub(crate) fn grpc_timeout(head: &RequestHead) -> Option<Duration> {
         'M' => Duration::from_secs(number * 60),
         'S' => Duration::from_secs(number),
         'm' => Duration::from_millis(number),
-        // Fractions of a millisecond count as one.
+        // Round up to whole milliseconds.
         'u' => Duration::from_millis(number.div_ceil(1000)),
         'n' => Duration::from_millis(number.div_ceil(1_000_000)),
         _ => return None,
     })
 }
 
-/// A timeout in gRPC's notation: eight digits at most, so larger units as needed.
+/// Formats a `grpc-timeout` value, switching to larger units to stay within eight digits.
 fn format_grpc_timeout(millis: u64) -> String {
     const MAX_VALUE: u64 = 99_999_999;
     if millis <= MAX_VALUE {

@@ -1,4 +1,4 @@
-//! The running state of clusters: hosts, their health, limits and counters.
+//! Runtime state of upstream clusters: hosts, health, circuit breakers and statistics.
 
 mod admission;
 mod cluster;

@@ -1,5 +1,5 @@
-//! What people and probes ask of the proxy itself: readiness (15021), metrics (15090), both and the end as Istio's agent
-//! has them (15020), administration (15000).
+//! Admin and status endpoints: readiness (15021), metrics (15090), the Istio agent's status port with both plus
+//! `/quitquitquit` (15020), and the Envoy admin API (15000).
 
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -21,40 +21,41 @@ use crate::net::{ListenOptions, Listener, Net};
 use crate::shared::Shared;
 use crate::telemetry::prometheus;
 
-/// A scraper or a person; idle connections of theirs go early.
+/// Idle timeout of admin connections. It is short because the clients are scrapers and operators.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Ends the proxy.
+/// Path that shuts the proxy down.
 const QUIT: &str = "/quitquitquit";
 
-/// Which questions a port answers.
+/// The set of endpoints that a port serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scope {
-    /// Readiness.
+    /// The readiness endpoints.
     Health,
-    /// Metrics.
+    /// The metrics endpoint.
     Metrics,
-    /// Both, and the end of the proxy for who is on this machine: what a Job written for Istio asks for when it is done.
+    /// Readiness, metrics and, for loopback clients, `/quitquitquit`, which Jobs written for Istio call when they
+    /// finish.
     Agent,
-    /// All, and what changes the proxy.
+    /// All endpoints, including those that change the proxy's state.
     Everything,
 }
 
-/// What the questions are about.
+/// Proxy state that the admin endpoints read and modify.
 #[derive(Clone)]
 pub struct Control {
-    /// What the workers share.
+    /// State shared by all workers.
     pub shared: Arc<Shared>,
-    /// Of all workers.
+    /// Drain signal for all workers.
     pub drain: Drain,
-    /// Ends the program.
+    /// Cancelled to terminate the process.
     pub quit: CancellationToken,
 }
 
-/// Answers on a port, for ever.
+/// Binds `address` and serves the endpoints of `scope` in a background task.
 ///
 /// # Errors
-/// When it cannot listen.
+/// Fails if the address cannot be bound.
 pub async fn listen(
     net: &Rc<dyn Net>,
     address: SocketAddr,
@@ -120,7 +121,7 @@ fn plain(status: StatusCode, body: impl Into<String>) -> Reply {
     text(status, "text/plain; charset=UTF-8", body.into())
 }
 
-/// The answer to one question.
+/// Handles one admin request and returns the response.
 #[must_use]
 pub fn handle_request(request: &Request, scope: Scope, control: &Control) -> Reply {
     let shared = &control.shared;
@@ -168,7 +169,7 @@ pub fn handle_request(request: &Request, scope: Scope, control: &Control) -> Rep
         (Scope::Everything, "/drain_listeners" | "/drain") if request.method == Method::POST => {
             shared.drain();
             control.drain.start();
-            // Envoy's listeners close at once unless they are to be drained gracefully.
+            // As in Envoy, listeners close immediately unless a graceful drain is requested.
             if path == "/drain_listeners" && !query.contains("graceful") {
                 control.drain.stop_accepting(query.contains("inboundonly"));
             }

@@ -1,5 +1,5 @@
-//! `pilot-agent request GET stats`: how Istio's users look into a proxy, by `kubectl exec` in its container, which has no
-//! shell and no curl.
+//! Admin API client that implements `pilot-agent request GET stats`. Istio users run it with `kubectl exec`, because
+//! the proxy container has no shell and no curl.
 
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
@@ -7,17 +7,17 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 
-/// The name under which Istio's program is called.
+/// Name of Istio's agent binary.
 pub(crate) const AGENT: &str = "pilot-agent";
 const USAGE: &str = "usage: pilot-agent request METHOD PATH, such as `request GET stats`";
 const ADMIN: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 15000);
 const TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_HEADERS: usize = 32;
 
-/// Asks the proxy beside it and returns what it says.
+/// Sends a request to the local proxy's admin port and returns the response body.
 ///
 /// # Errors
-/// When the words are others, the proxy does not answer, or it answers with an error.
+/// Fails if the arguments are invalid, the proxy does not respond, or the status is not 200.
 pub(crate) fn run(args: &[String]) -> anyhow::Result<Vec<u8>> {
     let [command, method, path] = args else {
         bail!(USAGE);
@@ -33,10 +33,10 @@ fn send_request(address: SocketAddr, method: &str, path: &str) -> anyhow::Result
     let no_response = || format!("no response from the proxy at {address}");
     let mut stream = TcpStream::connect_timeout(&address, TIMEOUT).with_context(no_response)?;
     stream.set_read_timeout(Some(TIMEOUT))?;
-    // HTTP/1.0: the answer ends with the connection.
+    // With HTTP/1.0, the server ends the response by closing the connection.
     let method = method.to_uppercase();
     let request = format!("{method} /{path} HTTP/1.0\r\nhost: localhost\r\n\r\n");
-    // In one piece: `write!` to a socket sends a packet for each of its parts.
+    // Use a single write: `write!` on a socket sends one packet per format fragment.
     stream.write_all(request.as_bytes())?;
     let mut raw_response = Vec::new();
     stream

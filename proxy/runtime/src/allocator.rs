@@ -1,7 +1,7 @@
-//! Where the proxy's memory comes from: mimalloc, behind a few blocks of each small size that a thread has just given back.
+//! Global allocator: mimalloc behind a small per-thread LIFO cache of freed blocks for each small size class.
 //!
-//! A request takes some thirty blocks and returns them. mimalloc hands out all of a page before it reuses one, so each would be
-//! cold; the block that was returned last is in the processor's cache still.
+//! A request allocates and frees about thirty blocks. mimalloc hands out a whole page before it reuses a block, so each
+//! block would be cold, whereas the most recently freed one is still in the CPU cache.
 
 use std::alloc::{GlobalAlloc, Layout};
 use std::cell::Cell;
@@ -9,19 +9,19 @@ use std::ptr::null_mut;
 
 use mimalloc::MiMalloc;
 
-/// Up to each of these sizes, blocks come in such steps. The last holds the state of a request.
+/// Size classes, as (upper bound, step) pairs. The last range is large enough for a request's state.
 const STEPS: [(usize, usize); 3] = [(256, 16), (1024, 64), (LARGEST, 256)];
 const LARGEST: usize = 2048;
 const SIZES: usize = 32;
-/// Of every block that is kept.
+/// Alignment of every cached block.
 const ALIGN: usize = 16;
-/// What a thread keeps of one size: half a MiB of all, at worst.
+/// Bytes that a thread caches per size class. All classes together hold at most 512 KiB.
 const MAX_CACHED_BYTES: usize = 16 * 1024;
 
-/// The proxy's allocator, and the servers'.
+/// The global allocator of the proxy and the servers.
 pub struct Allocator;
 
-/// Blocks of one size; each begins with the address of the next.
+/// Free list of one size class. Each block starts with the address of the next.
 struct FreeList {
     top: Cell<*mut u8>,
     bytes: Cell<usize>,
@@ -35,7 +35,7 @@ thread_local! {
     };
 }
 
-/// For each size, in units of [`ALIGN`] and rounded up: the stack that serves it, and its blocks' size.
+/// Maps a size, rounded up to units of [`ALIGN`], to the index of its free list and its block size.
 static CLASSES: [(u16, u16); LARGEST / ALIGN + 1] = {
     let mut classes = [(0, ALIGN as u16); LARGEST / ALIGN + 1];
     let (mut units, mut stack, mut size, mut steps) = (1, 0, ALIGN, 0);
@@ -56,30 +56,35 @@ fn class(layout: Layout) -> Option<(usize, usize)> {
     (layout.align() <= ALIGN).then_some((usize::from(*stack), usize::from(*size)))
 }
 
-/// What mimalloc is asked for: a block has the whole size of its class, whoever gets it first.
+/// Returns the layout to request from mimalloc. It is rounded up to the size class, so that any allocation of that
+/// class can reuse the block.
 #[inline]
 fn class_layout(layout: Layout) -> Layout {
-    // SAFETY: the sizes of classes are small, and `ALIGN` is a power of two.
+    // SAFETY: class sizes are small, and `ALIGN` is a power of two.
     class(layout).map_or(layout, |(_, size)| unsafe {
         Layout::from_size_align_unchecked(size, ALIGN)
     })
 }
 
+/// Allocates from mimalloc. Not inlined, so that the cached fast path needs no register spills.
+///
 /// # Safety
-/// As [`GlobalAlloc::alloc`]. Apart, so that taking a block that is kept saves no registers.
+/// The requirements of [`GlobalAlloc::alloc`] apply.
 #[cold]
 #[inline(never)]
 unsafe fn alloc_uncached(layout: Layout) -> *mut u8 {
-    // SAFETY: the caller's promise.
+    // SAFETY: the caller upholds the contract of `GlobalAlloc::alloc`.
     unsafe { MiMalloc.alloc(class_layout(layout)) }
 }
 
+/// Returns a block to mimalloc.
+///
 /// # Safety
-/// As [`GlobalAlloc::dealloc`].
+/// The requirements of [`GlobalAlloc::dealloc`] apply.
 #[cold]
 #[inline(never)]
 unsafe fn dealloc_uncached(block: *mut u8, layout: Layout) {
-    // SAFETY: the caller's promise.
+    // SAFETY: the caller upholds the contract of `GlobalAlloc::dealloc`.
     unsafe { MiMalloc.dealloc(block, class_layout(layout)) }
 }
 
@@ -87,67 +92,71 @@ impl FreeList {
     #[inline]
     fn pop(&self, size: usize) -> Option<*mut u8> {
         let block = Some(self.top.get()).filter(|top| !top.is_null())?;
-        // SAFETY: `push` has written the next address there, and nobody else has the block.
+        // SAFETY: `push` wrote the next address at the start of the block, and the list owns the block exclusively.
         self.top.set(unsafe { block.cast::<*mut u8>().read() });
         self.bytes.set(self.bytes.get().wrapping_sub(size));
         Some(block)
     }
 
+    /// Caches a block. Returns false if the list is full.
+    ///
     /// # Safety
-    /// The block is of this stack's size, and nobody else's from now on.
+    /// The block must belong to this list's size class, and the caller must give up ownership of it.
     #[inline]
     unsafe fn push(&self, block: *mut u8, size: usize) -> bool {
         if self.bytes.get() >= MAX_CACHED_BYTES {
             return false;
         }
-        // SAFETY: every class has room and alignment for an address.
+        // SAFETY: every size class is large and aligned enough to hold a pointer.
         unsafe { block.cast::<*mut u8>().write(self.top.replace(block)) };
         self.bytes.set(self.bytes.get().wrapping_add(size));
         true
     }
 }
 
-/// Threads come and go with the pods that a node's proxy serves.
+/// Frees the cache when a thread exits. The node proxy starts and stops one thread per pod.
 impl Drop for ThreadCache {
     fn drop(&mut self) {
         for stack in &self.0 {
             while let Some(block) = stack.pop(0) {
-                // SAFETY: the block is mimalloc's, which knows its size by itself.
+                // SAFETY: the block was allocated by mimalloc, which does not need the layout to free it.
                 unsafe { MiMalloc.dealloc(block, Layout::new::<u128>()) };
             }
         }
     }
 }
 
-// SAFETY: every block is mimalloc's and as large as its class; one that is kept is on one stack, and given out once.
+// SAFETY: every block comes from mimalloc and has the full size of its class. A cached block is on exactly one list and
+// is handed out once.
 unsafe impl GlobalAlloc for Allocator {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         let cached = class(layout)
             .and_then(|(stack, size)| CACHE.try_with(|cached| cached.0[stack].pop(size)).ok()?);
-        // SAFETY: the caller's promise of a size above zero.
+        // SAFETY: the caller guarantees a non-zero size.
         cached.unwrap_or_else(|| unsafe { alloc_uncached(layout) })
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        // SAFETY: as above.
+        // SAFETY: the caller guarantees a non-zero size.
         unsafe { MiMalloc.alloc_zeroed(class_layout(layout)) }
     }
 
     #[inline]
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
         let cached = class(layout).is_some_and(|(stack, size)| {
-            // SAFETY: the caller gives up a block that we made for this layout.
+            // SAFETY: the caller gives up a block that this allocator returned for `layout`.
             CACHE.try_with(|cached| unsafe { cached.0[stack].push(block, size) }) == Ok(true)
         });
         if !cached {
-            // SAFETY: as above.
+            // SAFETY: the caller gives up a block that this allocator returned for `layout`.
             unsafe { dealloc_uncached(block, layout) };
         }
     }
 
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        // SAFETY: the caller promises that this is a layout, and that the block is ours for the old one.
+        // SAFETY: the caller guarantees that the new size forms a valid layout and that this allocator returned the
+        // block for the old layout.
         unsafe {
             let wanted = Layout::from_size_align_unchecked(size, layout.align());
             match (class(layout), class(wanted)) {
@@ -191,7 +200,7 @@ mod tests {
         let mut held: Vec<(*mut u8, Layout, u8)> = Vec::new();
         for iteration in 0..20_000_u32 {
             let size = rng.random_range(1..3000) >> rng.random_range(0..5) | 1;
-            // SAFETY: each block is used within its layout, and given back once.
+            // SAFETY: each block is accessed only within its layout and freed once.
             unsafe {
                 let (block, layout) = if held.len() < rng.random_range(1..400) {
                     let layout =

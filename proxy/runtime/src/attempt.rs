@@ -1,4 +1,4 @@
-//! One attempt: a connection from the pool, the request on it, and the head of the response.
+//! A single upstream attempt: acquires a pooled connection, sends the request and receives the response head.
 
 use std::any::Any;
 use std::future::Future;
@@ -21,31 +21,32 @@ use crate::h2::{self, Lost};
 use crate::net::{Local, Stream};
 use crate::pool::{HostPool, Lease, PoolError, StreamSlot};
 
-/// A request refused by a connection that was going away goes to another so often. Nothing of it was sent.
+/// Maximum number of times that a request moves to another connection after a draining connection rejected it. This is
+/// safe because nothing was sent.
 const MAX_CONNECTION_SWITCHES: u32 = 2;
 
-/// A response whose body follows.
+/// An upstream response whose head has arrived and whose body is still streaming.
 pub struct Received {
-    /// Its status.
+    /// Response status.
     pub status: StatusCode,
-    /// Its headers.
+    /// Response headers.
     pub headers: Headers,
-    /// Its body.
+    /// Response body.
     pub body: Body,
-    /// With status 101: the upstream's connection and what was read of it.
+    /// For status 101, the upstream connection and the bytes already read from it.
     pub upgrade: Option<(Stream, BytesMut)>,
-    /// What it occupies until its body has ended.
+    /// Resources, such as an HTTP/2 stream slot, that are held until the body ends.
     pub guard: Option<Box<dyn Any>>,
 }
 
-/// Why an attempt failed.
+/// The reason that an attempt failed.
 #[derive(Debug)]
 pub enum Failure {
-    /// A limit refused.
+    /// A circuit breaker rejected the attempt.
     Overflow,
-    /// It broke.
+    /// The upstream connection or stream failed, with a detail message.
     Broken(ResetReason, String),
-    /// The client's side of the body failed; the client's connection deals with it.
+    /// Reading the downstream request body failed. The downstream connection handles the error.
     Client,
 }
 
@@ -58,17 +59,17 @@ enum Stage {
     Done,
 }
 
-/// What an attempt comes to next.
+/// The next event of an attempt.
 pub enum Progress {
-    /// It has a place on a connection; [`Attempt::send`] is to follow.
+    /// A connection was acquired. The caller must call [`Attempt::send`] next.
     Attached(Permit),
-    /// The response's head.
+    /// The response head arrived.
     Head(Box<Received>),
-    /// It failed.
+    /// The attempt failed.
     Failed(Failure),
 }
 
-/// One attempt.
+/// State machine of one upstream attempt.
 pub struct Attempt {
     pool: Rc<HostPool>,
     cluster: Arc<ClusterState>,
@@ -84,7 +85,7 @@ fn pool_failure(error: PoolError) -> Failure {
 }
 
 impl Attempt {
-    /// Begins one. What is ready at once is given back with it.
+    /// Starts an attempt. Also returns its first event if that is available immediately.
     #[must_use]
     pub fn begin(pool: Rc<HostPool>, cluster: Arc<ClusterState>) -> (Self, Option<Progress>) {
         let (stage, progress) = match pool.acquire_ready(&cluster) {
@@ -108,7 +109,7 @@ impl Attempt {
         )
     }
 
-    /// Sends the request on the connection that was attached. What becomes of its scheme concerns HTTP/2 only.
+    /// Sends the request on the acquired connection. `scheme` only affects HTTP/2.
     pub fn send(
         &mut self,
         head: &RequestHead,
@@ -144,7 +145,7 @@ impl Attempt {
         };
     }
 
-    /// What it comes to next.
+    /// Polls for the attempt's next event.
     pub fn poll(&mut self, context: &mut Context<'_>) -> Poll<Progress> {
         match &mut self.stage {
             Stage::Acquiring(acquiring) => match acquiring.as_mut().poll(context) {
@@ -211,7 +212,7 @@ impl Attempt {
     }
 }
 
-/// What the end of an HTTP/2 stream means for an attempt.
+/// Converts an HTTP/2 stream error to an attempt failure.
 fn stream_failure(error: h2::client::SendError) -> Failure {
     let cause = match error {
         h2::client::SendError::Request => return Failure::Client,
@@ -235,7 +236,7 @@ fn received(response: h2::client::Received, slot: StreamSlot) -> Received {
     }
 }
 
-/// Sends a request that its connection did not take any more on another.
+/// Resends a request on another connection after the original one stopped accepting new streams.
 async fn resend(
     pool: Rc<HostPool>,
     cluster: Arc<ClusterState>,

@@ -1,4 +1,4 @@
-//! Bodies that pass through the proxy, whichever protocol they came by.
+//! Protocol-independent HTTP bodies and responses.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -12,18 +12,18 @@ use crate::h1::{BodyError, client, server};
 use crate::h2;
 use crate::replay::Replay;
 
-/// What a client is answered.
+/// A response to a downstream client.
 pub struct Response {
-    /// Its status.
+    /// Response status.
     pub status: StatusCode,
-    /// Its headers.
+    /// Response headers.
     pub headers: Headers,
-    /// Its body.
+    /// Response body.
     pub body: Body,
 }
 
 impl Response {
-    /// With status 200 and no headers.
+    /// Creates a response with status 200 and no headers.
     #[must_use]
     pub fn new(body: Body) -> Self {
         Self {
@@ -34,25 +34,25 @@ impl Response {
     }
 }
 
-/// A body.
+/// An HTTP request or response body.
 #[derive(Default)]
 pub enum Body {
-    /// Nothing.
+    /// No body.
     #[default]
     Empty,
-    /// One piece.
+    /// A body that is fully buffered in one chunk.
     Full(Bytes),
-    /// Of a request by HTTP/1.1.
+    /// An HTTP/1.1 request body.
     Request(server::Incoming),
-    /// Of a response by HTTP/1.1.
+    /// An HTTP/1.1 response body.
     Response(client::Incoming),
-    /// By HTTP/2, either way.
+    /// An HTTP/2 request or response body.
     Stream(h2::Incoming),
-    /// Of a request that may be sent again.
+    /// A request body that is buffered for retries.
     Replay(Replay),
     /// A proxied response, which is subject to its request's timeouts.
     Timed(Pin<Box<dyn Timed>>),
-    /// Anything else.
+    /// Any other body implementation.
     Boxed(Pin<Box<dyn http_body::Body<Data = Bytes, Error = BodyError>>>),
 }
 
@@ -71,7 +71,7 @@ impl Body {
         }
     }
 
-    /// Returns whether the sender has delivered the whole body, even if part of it is still unread.
+    /// Returns true if the sender has delivered the whole body, even if part of it is still unread.
     pub(crate) fn is_received(&self) -> bool {
         match self {
             Self::Stream(body) => body.is_received(),
@@ -79,7 +79,7 @@ impl Body {
         }
     }
 
-    /// One piece of text.
+    /// Creates a fully buffered body.
     pub fn text(text: impl Into<Bytes>) -> Self {
         let text = text.into();
         if text.is_empty() {

@@ -1,5 +1,5 @@
-//! Calls that the proxy makes for itself (to limiters, authorizers, collectors), each over the service's own cluster,
-//! limits and pool included.
+//! Calls that the proxy originates to rate limit services, authorization services and trace collectors. Each call uses
+//! the service's cluster, including its circuit breakers and connection pool.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -21,10 +21,10 @@ use crate::body::Body;
 use crate::worker::Worker;
 use crate::xds::grpc::{PREFIX_BYTES, framed};
 
-/// An answer may have a page for the client; more than this is none.
+/// Maximum size of a response body. It leaves room for an error page that is forwarded to the client.
 const MAX_RESPONSE_BYTES: usize = 1024 * 1024;
 
-/// Why there is no answer.
+/// The reason that a call failed.
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
     #[error("the service has no known endpoints")]
@@ -43,14 +43,14 @@ pub enum CallError {
     Malformed(&'static str),
 }
 
-/// An answer in full.
+/// A fully buffered response.
 pub struct CallResponse {
     pub head: ResponseHead,
     pub body: Vec<u8>,
     trailers: HeaderMap,
 }
 
-/// A header in one of Envoy's messages; none if it can be none.
+/// Converts a header from an Envoy protobuf message. Returns `None` if its name or value is invalid.
 pub fn header(header: &Header) -> Option<(HeaderName, HeaderValue)> {
     let value = match header.raw_value.as_slice() {
         [] => header.value.as_bytes(),
@@ -62,7 +62,7 @@ pub fn header(header: &Header) -> Option<(HeaderName, HeaderValue)> {
     ))
 }
 
-/// The head of a POST, with the service's own headers.
+/// Builds the head of a POST request, including the headers configured for the service.
 pub fn head(
     callee: &ExternalService,
     path: &str,
@@ -85,7 +85,7 @@ pub fn head(
     Ok(head)
 }
 
-/// One request, in the HTTP that the cluster speaks.
+/// Sends one HTTP request, using the cluster's HTTP version.
 pub async fn http(
     worker: &Worker,
     callee: &ExternalService,
@@ -97,7 +97,7 @@ pub async fn http(
     call.await.map_err(|_| CallError::Timeout)?
 }
 
-/// One call of gRPC. A message counts only with the status OK after it.
+/// Makes a unary gRPC call. The response message is accepted only if the gRPC status is OK.
 pub async fn grpc<M: Message + Default>(
     worker: &Worker,
     callee: &ExternalService,

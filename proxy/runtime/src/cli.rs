@@ -1,4 +1,5 @@
-//! The program: its arguments and environment (Istio's names), its workers, and how it ends.
+//! The proxy's entry point: command-line arguments, environment variables (with Istio's names), worker startup and
+//! graceful shutdown.
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -66,20 +67,22 @@ Environment:
 Example:
   trireme-proxy static config.pb --concurrency 2 --admin 127.0.0.1:15000";
 
-/// Workers beyond this are a mistake.
+/// Maximum number of worker threads. A higher setting is assumed to be a mistake.
 const MAX_CONCURRENCY: usize = 64;
-/// Istio's terminationDrainDuration.
+/// Default drain duration, as in Istio's `terminationDrainDuration`.
 const DEFAULT_DRAIN_DURATION: Duration = Duration::from_secs(5);
-/// How long a gateway takes new connections at the least after it was asked to end: until no node leads any to it.
+/// Minimum time for which a gateway keeps accepting connections after shutdown begins, so that all nodes can stop
+/// routing to it.
 const MIN_ROUTER_DRAIN_DURATION: Duration = Duration::from_secs(2);
-/// How often is looked whether all connections have gone.
+/// Interval at which the remaining connections are counted while draining.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// How often the machine's clock is looked at, which may have been set; tokens allow for a minute.
+/// Interval at which the system clock is read again, in case it was adjusted. JWT validation tolerates one minute of
+/// skew.
 const CLOCK_SYNC_INTERVAL: Duration = Duration::from_secs(20);
-/// A task's future and its stack live on the heap; a worker's own stack needs little.
+/// Stack size of a worker thread. Task state lives on the heap, so a small stack is enough.
 pub(crate) const WORKER_STACK_BYTES: usize = 1024 * 1024;
 
-/// What the program was asked to be.
+/// The mode selected on the command line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Role {
     Member(NodeType),
@@ -198,7 +201,7 @@ fn options(args: impl IntoIterator<Item = String>) -> anyhow::Result<Options> {
     Ok(parsed)
 }
 
-/// Labels as the downward API writes them: `name="value"` lines, values quoted as Go does.
+/// Parses labels in the downward API's format: `name="value"` lines with Go-quoted values.
 fn labels(text: &str) -> BTreeMap<String, String> {
     let lines = text.lines().filter_map(|line| {
         let (name, value) = line.split_once('=')?;
@@ -208,14 +211,14 @@ fn labels(text: &str) -> BTreeMap<String, String> {
     lines.collect()
 }
 
-/// Who a proxy is.
+/// A proxy's xDS node, workload metadata and IP address.
 pub(crate) struct Identity {
     pub node: Node,
     pub peer: Peer,
     pub address: IpAddr,
 }
 
-/// By the variables that injection sets, and the pod's labels.
+/// Builds a proxy's identity from the pod's labels and the environment variables that sidecar injection sets.
 pub(crate) fn identity(
     node_type: NodeType,
     variable: &dyn Fn(&str) -> Option<String>,
@@ -313,7 +316,7 @@ pub(crate) fn identity(
 /// Reads a static configuration.
 ///
 /// # Errors
-/// When the file cannot be read, or names what cannot be applied.
+/// Fails if the file cannot be read or contains an invalid resource.
 fn from_file(file: &Path) -> anyhow::Result<Snapshot> {
     let bytes =
         std::fs::read(file).with_context(|| format!("failed to read {}", file.display()))?;
@@ -333,12 +336,12 @@ pub(crate) fn unix_nanos() -> u64 {
     u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// Says what happens on standard error. Access logs go to standard output; the two do not mix.
+/// Sets up logging to stderr. Access logs go to stdout, so the two stay separate.
 fn start_logging() {
     let level = variable("PROXY_LOG")
         .and_then(|text| text.parse().ok())
         .unwrap_or(tracing::Level::INFO);
-    // Another subscriber may be there already, in tests.
+    // In tests, another subscriber may already be installed.
     let _ = tracing_subscriber::fmt()
         .with_max_level(level)
         .with_writer(std::io::stderr)
@@ -347,13 +350,13 @@ fn start_logging() {
         .try_init();
 }
 
-/// Asks the kernel for small pages: a proxy's heap is a few MiB, and stands beside every workload.
+/// Disables transparent huge pages. A proxy's heap is only a few MiB, and one proxy runs next to every workload.
 pub fn without_huge_pages() {
-    // SAFETY: it takes numbers only and touches no memory of ours.
+    // SAFETY: this `prctl` takes no pointers and accesses no memory of the process.
     unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, 1, 0, 0, 0) };
 }
 
-/// The program as its own name says: the proxy, or Istio's agent that asks it.
+/// Runs the proxy, or the `pilot-agent` admin client if the binary was invoked under that name.
 pub fn main_by_name(args: impl IntoIterator<Item = String>) -> ExitCode {
     let mut args = args.into_iter();
     let name = args.next().unwrap_or_default();
@@ -378,7 +381,7 @@ fn exit_code(result: anyhow::Result<()>) -> ExitCode {
     }
 }
 
-/// The program. `args` without the program's own name.
+/// Runs the proxy. `args` excludes the binary's name.
 pub fn main(args: impl IntoIterator<Item = String>) -> ExitCode {
     without_huge_pages();
     start_logging();
@@ -523,7 +526,8 @@ pub(crate) async fn sync_clock(shared: Arc<Shared>) {
     }
 }
 
-/// Where the pod has places for it. Traffic does not depend on either.
+/// Exposes the workload identity as files and over the Workload API, if the pod is set up for them. Traffic depends on
+/// neither.
 fn expose_identity(shared: &Arc<Shared>, socket: &Path) {
     if let Some(directory) = variable("OUTPUT_CERTS") {
         tokio::task::spawn_local(write_files(shared.clone(), directory.into()));
@@ -535,7 +539,7 @@ fn expose_identity(shared: &Arc<Shared>, socket: &Path) {
     }
 }
 
-/// Waits until clients have gone and none can come any more, but no longer than `most`.
+/// Waits until all connections have closed, for at least `min_wait` and at most `max_wait`.
 async fn wait_for_drain(shared: &Arc<Shared>, min_wait: Duration, max_wait: Duration) {
     let begin = Instant::now();
     while begin.elapsed() < max_wait

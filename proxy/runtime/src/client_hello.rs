@@ -1,9 +1,9 @@
-//! Reads a TLS ClientHello just far enough for routing: the server name and the protocols offered. Total and bounded:
-//! any bytes give an answer, and no more than [`MAX_BYTES`] are ever asked for.
+//! Minimal TLS ClientHello parser that extracts SNI and ALPN for routing. It returns a result for any input and never
+//! needs more than [`MAX_BYTES`].
 
-/// A ClientHello with post-quantum key shares has about 2 KiB; Envoy reads 16 KiB at most.
+/// Maximum ClientHello size, as in Envoy. A ClientHello with post-quantum key shares is about 2 KiB.
 pub const MAX_BYTES: usize = 16 * 1024;
-/// Offered protocols beyond this are not looked at.
+/// Maximum number of ALPN protocols that are read. The rest are ignored.
 const MAX_PROTOCOLS: usize = 32;
 
 const RECORD_HEADER: usize = 5;
@@ -13,23 +13,23 @@ const SERVER_NAME: u16 = 0;
 const ALPN: u16 = 16;
 const HOST_NAME: u8 = 0;
 
-/// What a ClientHello says.
+/// The fields of a ClientHello that are used for routing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClientHello {
     /// The server name, in lower case.
     pub server_name: Option<String>,
-    /// The protocols offered, in the client's order.
+    /// ALPN protocols, in the client's order of preference.
     pub protocols: Vec<String>,
 }
 
-/// What the bytes hold.
+/// The result of inspecting the first bytes of a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Peeked {
-    /// A whole ClientHello.
+    /// A complete ClientHello.
     Hello(ClientHello),
-    /// The start of one.
+    /// A possible prefix of a ClientHello. More bytes are needed.
     Incomplete,
-    /// Something else.
+    /// The bytes are not a ClientHello.
     NotTls,
 }
 
@@ -62,10 +62,10 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Looks at the first bytes of a connection.
+/// Tries to parse the first bytes of a connection as a ClientHello.
 #[must_use]
 pub fn peek(bytes: &[u8]) -> Peeked {
-    // A handshake message may span records; their contents are joined.
+    // A handshake message may span several records, so concatenate their payloads.
     let mut message = Vec::new();
     let mut records = Reader(bytes);
     loop {
@@ -101,7 +101,7 @@ pub fn peek(bytes: &[u8]) -> Peeked {
     }
 }
 
-/// The answer, once the handshake message is whole or known to be another.
+/// Parses a handshake message. Returns `None` while it is incomplete and could still be a ClientHello.
 fn complete(message: &[u8]) -> Option<Peeked> {
     let mut reader = Reader(message);
     if reader.byte()? != CLIENT_HELLO {

@@ -1,4 +1,4 @@
-//! The Date header, made once a second.
+//! Cached value of the HTTP `Date` header.
 
 use std::cell::RefCell;
 use std::time::SystemTime;
@@ -15,10 +15,10 @@ thread_local! {
     static CACHED: RefCell<Option<Cached>> = const { RefCell::new(None) };
 }
 
-/// Age at which it is made again: the header counts seconds.
+/// Age at which the cached value is regenerated. The header has a resolution of one second.
 const MAX_AGE_MS: u128 = 500;
 
-/// The time as HTTP writes it.
+/// Returns the current time as an HTTP date.
 #[must_use]
 pub fn now() -> HeaderValue {
     CACHED.with_borrow_mut(|cached| {

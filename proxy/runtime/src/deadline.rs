@@ -1,4 +1,5 @@
-//! A point in time that moves often and is reached seldom: moving it later costs nothing.
+//! Deadline timer for timeouts that are extended often and rarely fire. Extending the deadline does not touch the
+//! timer.
 
 use std::future::Future as _;
 use std::pin::Pin;
@@ -6,7 +7,7 @@ use std::task::{Context, Poll, ready};
 
 use tokio::time::{Instant, Sleep, sleep_until};
 
-/// A deadline of one connection.
+/// A resettable deadline of one connection.
 #[derive(Default)]
 pub struct Deadline {
     at: Option<Instant>,
@@ -14,18 +15,19 @@ pub struct Deadline {
 }
 
 impl Deadline {
-    /// None yet.
+    /// Creates an unset deadline.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Moves it.
+    /// Sets or clears the deadline.
     pub fn set(&mut self, at: Option<Instant>) {
         self.at = at;
     }
 
-    /// Ready when it is reached. The timer is only touched when it is not there, fires, or would fire too late.
+    /// Returns `Ready` when the deadline has passed. The underlying timer is updated only if it does not exist yet, has
+    /// fired, or would fire too late.
     pub fn poll(&mut self, context: &mut Context<'_>) -> Poll<()> {
         let Some(at) = self.at else {
             return Poll::Pending;

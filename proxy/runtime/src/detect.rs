@@ -1,30 +1,30 @@
-//! What a client speaks, from its first bytes. Never waits for more than it needs to decide.
+//! Protocol detection from a client's first bytes. It never waits for more bytes than the decision needs.
 
 /// The first bytes of HTTP/2 with prior knowledge (RFC 9113 §3.4).
 pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-/// A request line longer than this is taken for something else.
+/// Maximum length of an HTTP/1 request line. Longer lines are classified as another protocol.
 pub const MAX_LINE_BYTES: usize = 8 * 1024;
-/// The longest registered method has 17 letters (VERSION-CONTROL and the like have 15).
+/// Maximum length of a method name. The longest registered method has 17 characters.
 const MAX_METHOD_BYTES: usize = 20;
-/// A TLS handshake record: type, major version, and nothing else is decided here.
+/// Content type of a TLS handshake record. Detection checks only this and the major version.
 const TLS_HANDSHAKE: u8 = 22;
 
-/// What the first bytes say.
+/// The result of protocol detection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Detected {
     /// HTTP/1.
     Http1,
     /// HTTP/2 with prior knowledge.
     Http2,
-    /// TLS: look at its ClientHello.
+    /// TLS. The caller should inspect the ClientHello.
     Tls,
-    /// None of these.
+    /// Any other protocol.
     Other,
-    /// Too few bytes to say.
+    /// More bytes are needed.
     Undecided,
 }
 
-/// Whether the client starts a TLS handshake.
+/// Detects the start of a TLS handshake.
 #[must_use]
 pub fn is_tls(bytes: &[u8]) -> Detected {
     match bytes {
@@ -36,7 +36,8 @@ pub fn is_tls(bytes: &[u8]) -> Detected {
 
 fn request_line(line: &[u8]) -> Detected {
     let line = line.strip_suffix(b"\r").unwrap_or(line);
-    // A method, a target, a version: RFC 9112 §3. Inline commands of other protocols (`GET key`) have no version.
+    // A request line has a method, a target and a version (RFC 9112 §3). Inline commands of other protocols (`GET key`)
+    // have no version.
     let versioned = line.ends_with(b" HTTP/1.1") || line.ends_with(b" HTTP/1.0");
     if versioned && line.len() > " HTTP/1.1".len() + 2 {
         Detected::Http1
@@ -45,7 +46,7 @@ fn request_line(line: &[u8]) -> Detected {
     }
 }
 
-/// Whether the client speaks HTTP in the clear.
+/// Detects plaintext HTTP/1 or HTTP/2.
 #[must_use]
 pub fn http(bytes: &[u8]) -> Detected {
     let preface = bytes.len().min(PREFACE.len());
@@ -69,7 +70,8 @@ pub fn http(bytes: &[u8]) -> Detected {
         Some(_) => return Detected::Other,
     }
     let end = bytes.iter().position(|byte| *byte == b'\n');
-    // The same whether the line has ended or not, so that a decision stands however the bytes arrive.
+    // Apply the same checks to complete and incomplete lines, so that the result does not depend on how the bytes are
+    // segmented.
     let line = &bytes[..end.unwrap_or(bytes.len())];
     let control = |byte: &u8| *byte < 0x20 && *byte != b'\r' && *byte != b'\t';
     if line.len() >= MAX_LINE_BYTES || line.iter().any(control) {

@@ -1,5 +1,5 @@
-//! Clusters whose hosts are names: each is resolved, again when the answer is old, and its endpoints take the place of
-//! the names. A name that does not resolve for now keeps the addresses it had; one that does not exist any more loses them.
+//! DNS service discovery for `STRICT_DNS` and `LOGICAL_DNS` clusters. Host names are resolved periodically and replaced
+//! by their addresses. A name keeps its addresses after a temporary failure and loses them when it does not exist.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -16,11 +16,11 @@ use trireme_proxy_core::config::{
 use crate::net::Net;
 use crate::shared::Shared;
 
-/// A record that holds for less is asked for no more often than this (Envoy's minimum is 1 s, too).
+/// Minimum refresh interval, applied to records with a shorter TTL. Envoy's minimum is also 1 s.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
-/// How often a name is asked for again that did not resolve.
+/// Delay before a failed lookup is retried.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// How long an answer is waited for (Envoy's resolver: 5 s).
+/// Timeout of one lookup. Envoy's resolver also uses 5 s.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) fn is_dns_cluster(cluster: &Cluster) -> bool {
@@ -38,7 +38,7 @@ fn filter_by_ip_family(addresses: Vec<IpAddr>, family: DnsFamily) -> Vec<IpAddr>
         DnsFamily::V6Only => v6,
         DnsFamily::V4Preferred if !v4.is_empty() => v4,
         DnsFamily::V4Preferred => v6,
-        // Envoy prefers IPv6 here; it is asked for both and takes what there is.
+        // As in Envoy, `AUTO` prefers IPv6 and falls back to IPv4.
         DnsFamily::Auto if !v6.is_empty() => v6,
         DnsFamily::Auto => v4,
         DnsFamily::All => v4.into_iter().chain(v6).collect(),
@@ -76,7 +76,7 @@ async fn resolve_all(net: &Rc<dyn Net>, cluster: &Cluster, resolution: &mut Reso
                 }
                 resolution.addresses.insert(name, addresses);
             }
-            // It is gone, and its addresses may be somebody else's by now.
+            // The name does not exist. Drop its addresses, which may have been reassigned.
             Ok(Err(error)) if error.kind() == std::io::ErrorKind::NotFound => {
                 resolution.addresses.insert(name, Vec::new());
                 resolution.failed = true;
@@ -147,7 +147,7 @@ async fn refresh_loop(shared: Arc<Shared>, net: Rc<dyn Net>, cluster: Arc<Cluste
     }
 }
 
-/// Resolves the names of whatever clusters there are, for ever.
+/// Runs a resolver task for every DNS cluster, starting and stopping tasks as the configuration changes.
 pub async fn run(shared: Arc<Shared>, net: Rc<dyn Net>) {
     let mut configurations = shared.subscribe();
     configurations.mark_changed();

@@ -1,5 +1,6 @@
-//! Carries out what an exchange decides: attempts, timers, local replies, mirrors; and when it is over, counts and logs
-//! it. One task drives a request from its head to its last byte; dropping it anywhere is the client's leaving.
+//! I/O driver for the core's `Exchange` state machine. It executes attempts, timers, local replies and mirrors, then
+//! records metrics and the access log entry. One task drives a request from its head to its last byte, and dropping the
+//! task counts as a downstream disconnect.
 
 use std::any::Any;
 use std::pin::Pin;
@@ -34,26 +35,26 @@ use crate::replay::{BodyProgress, MAX_RECORDED_BYTES, Recorder};
 use crate::telemetry::istio::Peer;
 use crate::{mirror, rate_limit};
 
-/// What the client's proxy tells the server's about its workload; it goes no further than one hop.
+/// Header that carries the client workload's metadata to the server's proxy. It is valid for one hop only.
 pub static PEER_METADATA: HeaderName = HeaderName::from_static("x-envoy-peer-metadata");
 
-/// Part of an offer of HTTP/2 in the clear.
+/// Header that accompanies an h2c upgrade request.
 static HTTP2_SETTINGS: HeaderName = HeaderName::from_static("http2-settings");
 
-/// The answer to give once the request's effects are carried out.
+/// The action to take downstream after the effects have been executed.
 enum DownstreamAction {
     Local(Box<Local>),
     Forward,
     Abort,
 }
 
-/// A request under way.
+/// An in-flight request.
 pub struct InFlight {
     http: Rc<HttpConnection>,
     exchange: Exchange,
-    /// When its task's turn began: all that happens within one happens at once.
+    /// Time at which the current poll began. All events within one poll share this timestamp.
     now: Nanos,
-    /// Whoever has got it goes on with it in the same turn: the clock need not be read again.
+    /// True if processing continues within the same poll, so the clock need not be read again.
     clock_is_fresh: bool,
     effects: Vec<Effect>,
     deadline: Deadline,
@@ -64,16 +65,16 @@ pub struct InFlight {
     received: Option<Box<Received>>,
     response_head: ResponseHead,
     mirrors: Vec<MirrorRequest>,
-    /// What a service that was asked will have answered.
+    /// Pending call to a rate limit or authorization service.
     callout: Option<net::Local<'static, Event<'static>>>,
-    /// Is asked when enough of the body is there.
+    /// Authorization service to call once enough of the body has arrived.
     authorizer: Option<Arc<Authorizer>>,
     source: Option<Arc<Peer>>,
     response_bytes: u64,
     finished: bool,
 }
 
-/// Lends the surroundings to a decision.
+/// Calls `then` with the `Context` that the core's state machine needs.
 fn with_context<T>(
     http: &HttpConnection,
     now: Nanos,
@@ -93,15 +94,15 @@ fn with_context<T>(
     })
 }
 
-/// The head of an HTTP/1.1 request as decisions see it. The authority is taken out of `host`, or out of an absolute
-/// target.
+/// Converts an HTTP/1.1 request to the core's request head and a body. The authority comes from an absolute-form target
+/// or else from `host`.
 pub fn split_request(request: Request, tls: bool) -> (RequestHead, Body) {
     let mut headers = request.headers;
     if headers
         .get(UPGRADE)
         .is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"h2c"))
     {
-        // An offer (RFC 7540 §3.2, withdrawn by RFC 9113), which Envoy passes over, too.
+        // Ignore h2c upgrade requests (RFC 7540 §3.2, deprecated by RFC 9113), as Envoy does.
         headers.remove(UPGRADE);
         headers.remove(&HTTP2_SETTINGS);
     }
@@ -147,11 +148,11 @@ impl InFlight {
         });
     }
 
-    /// Carries out what is to be done, until it has to be waited.
+    /// Executes all pending effects and returns the resulting downstream action, if any.
     fn run_effects(&mut self) -> Option<DownstreamAction> {
         let mut outcome = None;
         let mut at = 0;
-        // Effects may lead to events, which append effects.
+        // Executing an effect can raise events, which append more effects.
         while at < self.effects.len() {
             let effect = std::mem::replace(&mut self.effects[at], Effect::Cancel);
             at += 1;
@@ -186,7 +187,7 @@ impl InFlight {
         outcome
     }
 
-    /// False where there is nobody to ask, or not yet.
+    /// Starts the pending authorization check. Returns false if there is none or more of the body is needed.
     fn start_ext_authz(&mut self) -> bool {
         let Some(authorizer) = &self.authorizer else {
             return false;
@@ -237,7 +238,7 @@ impl InFlight {
     fn begin_attempt(&mut self, spec: AttemptSpec) {
         let http = &self.http;
         let protocol = match spec.cluster.config.http.protocol {
-            // Changing the protocol is HTTP/1.1's.
+            // Protocol upgrades require HTTP/1.1.
             _ if self.exchange.upgrade().is_some() => Some(false),
             HttpProtocol::Http1 => Some(false),
             HttpProtocol::Http2 => Some(true),
@@ -291,12 +292,13 @@ impl InFlight {
         }
     }
 
-    /// Takes what an attempt came to.
+    /// Handles an event of the current attempt.
     fn on_progress(&mut self, progress: Progress) {
         match progress {
             Progress::Attached(permit) => {
                 self.on(Event::Attached(permit));
-                // It may have outgrown its recording while a filter waited, before there were retries to give up.
+                // The body may have overflowed the replay buffer while a filter was waiting, before there was any retry
+                // state to disable.
                 if self.arrival.overflowed && self.exchange.buffers_body() {
                     self.mirrors.clear();
                     self.on(Event::BodyTooLarge);
@@ -332,12 +334,12 @@ impl InFlight {
                 self.attempt = None;
                 self.on(Event::UpstreamReset(broken, &reason));
             }
-            // The client's connection is broken; whoever serves it drops this.
+            // The downstream connection failed. Its server task will drop this request.
             Progress::Failed(Failure::Client) => self.attempt = None,
         }
     }
 
-    /// Tells of the request's body: whether it has come, and whether it is too large.
+    /// Notifies the exchange when the request body completes or overflows the replay buffer.
     fn check_request_body(&mut self, task: &mut Task<'_>) {
         let Some(recorder) = &self.recorder else {
             return;
@@ -388,13 +390,13 @@ impl InFlight {
         if self.deadline.poll(task).is_pending() {
             return Poll::Pending;
         }
-        // It may have been reached within this turn.
+        // The deadline may have passed during this poll, so read the clock again.
         self.refresh_clock();
         self.on(Event::Time);
         Poll::Ready(())
     }
 
-    /// Drives the request until there is something to answer.
+    /// Drives the request until a downstream action is ready.
     fn poll_action(&mut self, task: &mut Task<'_>) -> Poll<DownstreamAction> {
         self.refresh_clock();
         loop {
@@ -429,7 +431,7 @@ impl InFlight {
         }
     }
 
-    /// Counts and logs, once.
+    /// Records metrics and the access log entry, at most once.
     fn finish(&mut self) {
         if std::mem::replace(&mut self.finished, true) {
             return;
@@ -463,7 +465,7 @@ impl Drop for InFlight {
     }
 }
 
-/// Adds the date where there is none.
+/// Adds a `Date` header if there is none.
 fn ensure_date(headers: &mut Headers) {
     if !headers.contains_key(DATE) {
         headers.insert(DATE, crate::date::now());
@@ -511,7 +513,7 @@ fn forward_response(mut running: Box<InFlight>) -> Reply {
         running.response_head.headers = headers.clone();
     }
     let body = if body.is_end_stream() && upgrade.is_none() {
-        // With a request that is still coming, the exchange ends when the client's side does.
+        // If the request body is still arriving, the exchange ends when the downstream side does.
         running.on(Event::ResponseEnd);
         running.run_effects();
         running.finish();
@@ -537,7 +539,8 @@ fn forward_response(mut running: Box<InFlight>) -> Reply {
     }
 }
 
-/// Answers a request. It begins at once, so that what waits is small: a connection may have many of them.
+/// Handles a request. Processing starts before the future is returned, which keeps the future small: a connection may
+/// have many of them.
 pub fn handle(
     http: Rc<HttpConnection>,
     head: RequestHead,
@@ -611,7 +614,7 @@ async fn drive(mut running: Box<InFlight>) -> Reply {
     }
 }
 
-/// A body that breaks off.
+/// A body that fails immediately, to reset the downstream stream.
 struct AbortedBody;
 
 impl http_body::Body for AbortedBody {
@@ -626,7 +629,7 @@ impl http_body::Body for AbortedBody {
     }
 }
 
-/// A response's body on its way to the client.
+/// A response body that reports its progress to the exchange as it streams downstream.
 struct TrackedBody {
     inner: Body,
     running: Box<InFlight>,
@@ -694,7 +697,7 @@ impl http_body::Body for TrackedBody {
                 if let Some(data) = frame.data_ref() {
                     this.running.response_bytes += data.len() as u64;
                     this.running.exchange.touch(this.running.now);
-                    // It ends when its last piece is taken, as in Envoy.
+                    // As in Envoy, the response ends when its last chunk is taken.
                     this.running.clock_is_fresh = this.inner.is_end_stream();
                 } else if let Some(trailers) = frame.trailers_ref() {
                     this.running.on(Event::Trailers(&trailers.into()));
@@ -724,7 +727,7 @@ impl http_body::Body for TrackedBody {
 
 impl Timed for TrackedBody {
     fn poll_expired(mut self: Pin<&mut Self>, task: &mut Task<'_>) -> Poll<()> {
-        // As in Envoy, the route's timeouts end with the upstream's last byte.
+        // As in Envoy, route timeouts stop applying once the upstream's last byte has arrived.
         if self.inner.is_received() {
             self.poll_aborted(Exchange::downstream_deadline, task)
         } else {

@@ -1,5 +1,5 @@
-//! Asks an authorizer about a request or a connection, by gRPC (envoy.service.auth.v3) or HTTP. Whatever is not a
-//! plain yes or no is an error, and the log says why.
+//! External authorization (ext_authz) client for requests and connections, over gRPC (`envoy.service.auth.v3`) or HTTP.
+//! Any result other than a clear allow or deny is an error, and its cause is logged.
 
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -32,11 +32,11 @@ use crate::net::Local;
 use crate::worker::Worker;
 
 const PATH: &str = "/envoy.service.auth.v3.Authorization/Check";
-/// Tells the authorizer whether there is more of the body than it sees.
+/// Header that indicates whether the body sent to the authorization service is truncated.
 const PARTIAL_BODY: &str = "x-envoy-auth-partial-body";
-/// By this an authorizer that speaks HTTP names headers that the request loses.
+/// Header in which an HTTP authorization service lists the headers to remove from the request.
 const HEADERS_TO_REMOVE: &str = "x-envoy-auth-headers-to-remove";
-/// They say where one message ends or goes, and would mislead in another.
+/// Framing and routing headers. They apply to a single message and must not be copied to another.
 static FRAMING: [HeaderName; 6] = [
     CONNECTION,
     CONTENT_LENGTH,
@@ -46,14 +46,14 @@ static FRAMING: [HeaderName; 6] = [
     UPGRADE,
 ];
 
-/// The beginning of a request's body.
+/// The prefix of a request body that is sent to the authorization service.
 pub struct BodyPrefix {
     pub bytes: Bytes,
-    /// Whether there is more.
+    /// True if the body continues beyond `bytes`.
     pub partial: bool,
 }
 
-/// Asks about the request in `facts`; where there is none, about the connection.
+/// Runs an authorization check for the request in `facts`, or for the connection if there is no request.
 pub fn check(
     worker: &Rc<Worker>,
     authorizer: &Arc<Authorizer>,
@@ -96,7 +96,7 @@ fn matches_any(names: &[StringMatcher], name: &str) -> bool {
     names.iter().any(|it| matches_string(it, name))
 }
 
-/// Those of a message's headers that are wanted in another.
+/// Returns the headers that `wanted` selects, excluding framing headers.
 fn select_headers(headers: &Headers, wanted: impl Fn(&HeaderName) -> bool) -> Headers {
     let kept = headers
         .iter()
@@ -287,7 +287,7 @@ fn http_attributes(
 }
 
 fn from_grpc_response(response: CheckResponse) -> Result<Authorization, CallError> {
-    // Protobuf's default is OK, and some authorizers leave it at that.
+    // The protobuf default status is OK, and some services leave it unset.
     let allowed = response.status.is_none_or(|it| it.code == 0);
     match (allowed, response.http_response) {
         (_, Some(HttpResponse::ErrorResponse(_))) => Err(CallError::Broken(
@@ -305,7 +305,7 @@ fn from_denied_response(denied: DeniedHttpResponse) -> Authorization {
         .status
         .and_then(|it| u16::try_from(it.code).ok())
         .filter(|it| (200..600).contains(it));
-    // A refusal stays one, whatever is wrong with its headers.
+    // A denial remains a denial even if some of its headers are invalid.
     let headers = denied
         .headers
         .iter()
@@ -329,7 +329,7 @@ fn from_ok_response(ok: OkHttpResponse) -> Result<Authorization, CallError> {
         .into_iter()
         .map(|name| (name, None));
     Ok(Authorization::Allowed(AuthzMutations {
-        // What an authorizer says of the user takes the place of what the user says.
+        // By default, headers set by the authorization service overwrite those that the client sent.
         request: edits(&ok.headers, AppendAction::OverwriteIfExistsOrAdd)?,
         removed: removable(ok.headers_to_remove.iter().map(String::as_str)),
         parameters: set.chain(unset).collect(),

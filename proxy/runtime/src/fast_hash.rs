@@ -1,18 +1,18 @@
-//! Hashing of keys that nobody chooses: numbers that count, addresses, a few kinds. A fraction of what hashing costs that
-//! has to withstand chosen keys.
+//! Fast hashing for keys that are not attacker-controlled, such as counters, addresses and enum values. It costs a
+//! fraction of a hash that resists HashDoS.
 
 use std::hash::{BuildHasherDefault, Hasher};
 
-/// Mixes numbers.
+/// A multiplicative hasher for integer keys.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct FastHasher(u64);
 
-/// Makes [`FastHasher`]s; every run hashes alike.
+/// Builds [`FastHasher`]s. Hashes are the same in every run.
 pub type FastHashBuilder = BuildHasherDefault<FastHasher>;
 
 impl Hasher for FastHasher {
     fn finish(&self) -> u64 {
-        // The upper bits depend on all; tables look at both ends.
+        // Only the upper bits depend on all input bits, but hash tables use both ends, so fold them down.
         self.0 ^ (self.0 >> 32)
     }
 

@@ -1,26 +1,26 @@
-//! Which filter chain takes a connection: Envoy's matching, which narrows criterion by criterion to the most specific
-//! and never goes back.
+//! Filter chain matching, as in Envoy: each criterion in turn keeps only the most specific chains, without
+//! backtracking.
 
 use std::net::SocketAddr;
 
 use trireme_proxy_core::config::{Cidr, FilterChain, Listener, SourceType};
 
-/// What is known of a connection before a chain is chosen.
+/// Connection properties that filter chain matching uses.
 #[derive(Clone, Debug)]
 pub struct Connection<'a> {
-    /// Where it was meant to go.
+    /// Original destination address.
     pub destination: SocketAddr,
-    /// Where it comes from.
+    /// Source address.
     pub source: SocketAddr,
-    /// The server name of a TLS client.
+    /// SNI sent by a TLS client.
     pub server_name: Option<&'a str>,
-    /// Whether it is TLS.
+    /// True if the connection uses TLS.
     pub tls: bool,
-    /// What a TLS client offers, or what was detected.
+    /// ALPN protocols offered by a TLS client, or the detected application protocol.
     pub protocols: &'a [String],
 }
 
-/// Keeps the chains with the highest rank; those without are out.
+/// Keeps the chains with the highest rank. Chains with no rank do not match.
 fn narrow<R: Ord + Copy>(
     chains: Vec<&FilterChain>,
     rank: impl Fn(&FilterChain) -> Option<R>,
@@ -35,7 +35,7 @@ fn narrow<R: Ord + Copy>(
     }
 }
 
-/// Longest prefix first; any address last.
+/// Ranks a CIDR match: a longer prefix ranks higher, and an empty list (any address) ranks lowest.
 fn prefix_rank(ranges: &[Cidr], address: std::net::IpAddr) -> Option<i32> {
     if ranges.is_empty() {
         return Some(-1);
@@ -47,7 +47,7 @@ fn prefix_rank(ranges: &[Cidr], address: std::net::IpAddr) -> Option<i32> {
         .max()
 }
 
-/// The exact name first, then the longest suffix, any last.
+/// Ranks a server name match: an exact name ranks highest, then the longest wildcard suffix, then an empty list.
 fn server_name_rank(patterns: &[std::sync::Arc<str>], name: Option<&str>) -> Option<usize> {
     if patterns.is_empty() {
         return Some(0);
@@ -65,7 +65,7 @@ fn server_name_rank(patterns: &[std::sync::Arc<str>], name: Option<&str>) -> Opt
         .max()
 }
 
-/// The chain that takes the connection, the default one where none matches.
+/// Returns the filter chain that matches the connection, or the default chain if none does.
 #[must_use]
 pub fn choose<'a>(listener: &'a Listener, connection: &Connection<'_>) -> Option<&'a FilterChain> {
     let candidates: Vec<&FilterChain> = listener.filter_chains.iter().collect();
@@ -91,7 +91,7 @@ pub fn choose<'a>(listener: &'a Listener, connection: &Connection<'_>) -> Option
         if wanted.is_empty() {
             return Some(0);
         }
-        // The client's first choice counts most.
+        // Protocols earlier in the client's list rank higher.
         connection
             .protocols
             .iter()

@@ -1,26 +1,27 @@
-//! Going away politely: first ask clients to go (`Connection: close`, GOAWAY), then close what is idle.
+//! Graceful shutdown and listener draining: first signal clients to disconnect (`Connection: close`, GOAWAY), then
+//! close idle connections.
 
 use std::future::Future;
 
 use tokio_util::sync::CancellationToken;
 
-/// What the connections of one listener watch.
+/// Drain signals that the connections of one listener watch.
 #[derive(Clone, Debug, Default)]
 pub struct Drain {
     started: CancellationToken,
     closed: CancellationToken,
-    /// Of listeners for what comes to the workload, and of all others.
+    /// Stop-accepting signals: index 0 for inbound listeners, index 1 for all others.
     accept_stopped: [CancellationToken; 2],
 }
 
 impl Drain {
-    /// Nothing to drain yet.
+    /// Creates a signal that is not draining.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Also drained when this one is.
+    /// Returns a child signal that also drains when this one does.
     #[must_use]
     pub fn child(&self) -> Self {
         Self {
@@ -30,18 +31,18 @@ impl Drain {
         }
     }
 
-    /// Asks clients to go from their next response on.
+    /// Starts draining: clients are signalled to disconnect, beginning with their next response.
     pub fn start(&self) {
         self.started.cancel();
     }
 
-    /// Closes connections on which nothing happens.
+    /// Starts draining and closes idle connections.
     pub fn close(&self) {
         self.started.cancel();
         self.closed.cancel();
     }
 
-    /// Refuses new connections: those that come to the workload, or all.
+    /// Stops accepting new connections, on inbound listeners only or on all listeners.
     pub fn stop_accepting(&self, inbound_only: bool) {
         self.accept_stopped[0].cancel();
         if !inbound_only {
@@ -49,23 +50,23 @@ impl Drain {
         }
     }
 
-    /// Completes when a listener is to take no new connections.
+    /// Completes when an inbound or outbound listener must stop accepting connections.
     pub fn accept_stopped(&self, inbound: bool) -> impl Future<Output = ()> + '_ {
         self.accept_stopped[usize::from(!inbound)].cancelled()
     }
 
-    /// Whether clients are asked to go.
+    /// Returns true if draining has started.
     #[must_use]
     pub fn is_draining(&self) -> bool {
         self.started.is_cancelled()
     }
 
-    /// Completes when clients are to be asked.
+    /// Completes when draining starts.
     pub fn started(&self) -> impl Future<Output = ()> + '_ {
         self.started.cancelled()
     }
 
-    /// Completes when idle connections are to be closed.
+    /// Completes when idle connections must be closed.
     pub fn closed(&self) -> impl Future<Output = ()> + '_ {
         self.closed.cancelled()
     }

@@ -1,8 +1,9 @@
-//! HTTP/1.1, both sides. Our own, because a proxy needs what general libraries hide: the refusal of every
-//! ambiguous framing, no task and no channel per connection, and no buffer held by a connection that is idle.
+//! HTTP/1.1 client and server codec. It is hand-written because a proxy needs control that general libraries do not
+//! offer: rejection of all ambiguous framing, no task or channel per connection, and no buffer held by an idle
+//! connection.
 //!
-//! Heads are parsed by `httparse`; framing, limits and life cycle are here. Trailers are read and dropped, as Envoy
-//! does without `enable_trailers`.
+//! `httparse` parses heads. Framing, limits and the connection lifecycle are implemented here. Trailers are read and
+//! dropped, as in Envoy without `enable_trailers`.
 
 mod chunk;
 pub mod client;

@@ -1,11 +1,11 @@
-//! HTTP/2 (RFC 9113), both sides, by our own code. A connection with its streams is one value of one thread; there is
-//! no task, no channel and no lock for a stream. Flood limits stand in `connection`.
+//! HTTP/2 (RFC 9113) client and server. A connection and its streams are a single value owned by one thread, with no
+//! task, channel or lock per stream. Flood limits are defined in `connection`.
 //!
 //! Flow control: only a stream's own window applies backpressure. The connection window is replenished when DATA
 //! arrives, not when it is read, so stalled streams never block the others. A connection therefore buffers at most one
 //! stream window for each concurrent stream.
 //!
-//! Deliberately not here: server push, and priorities, which RFC 9113 withdrew.
+//! Server push and priorities (deprecated by RFC 9113) are deliberately not implemented.
 
 pub mod client;
 mod connection;
@@ -27,12 +27,12 @@ pub use frame::Reason;
 pub use message::{Limits, Request};
 pub use stream::{Incoming, Lost};
 
-/// Streams at a time on one connection: ours to allow. Envoy allows 2^31−1, which is how rapid resets became an
-/// attack; its own edge guide says 100.
+/// Maximum number of concurrent streams that a client may open on one connection. Envoy's default of 2^31−1 enabled the
+/// Rapid Reset attack, and its edge proxy guide recommends 100.
 pub const MAX_CONCURRENT_STREAMS: u32 = 1024;
 /// The default stream window, which is the most that the proxy buffers for a stream whose reader is stalled.
 pub const STREAM_WINDOW_BYTES: u32 = 256 * 1024;
 /// The default connection window. It limits the data in flight on the network, not the data that is buffered.
 pub const CONNECTION_WINDOW_BYTES: u32 = 1024 * 1024;
-/// How long a ping may go unanswered where the configuration only says how often to ping.
+/// Timeout for a PING acknowledgement when the configuration only specifies the keepalive interval.
 pub const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);

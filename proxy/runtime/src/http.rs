@@ -1,4 +1,5 @@
-//! A client's HTTP connection: which HTTP it speaks, its requests, and what is counted and logged of each.
+//! HTTP connection manager: selects the codec for a downstream connection, serves its requests, and records their
+//! metrics, access logs and spans.
 
 use std::cell::{Cell, RefCell};
 use std::pin::pin;
@@ -31,26 +32,26 @@ use crate::telemetry::stats::{HttpStat, HttpStats};
 use crate::tls;
 use crate::worker::{self, Worker};
 
-/// Timers that a connection keeps; more requests at a time than this are seldom on one.
+/// Maximum number of timers that a connection keeps for reuse. A connection rarely has more concurrent requests.
 const MAX_DEADLINES: usize = 16;
 
-/// A client's connection, as its requests see it.
+/// A downstream HTTP connection, shared by its requests.
 pub struct HttpConnection {
-    /// The worker that serves it.
+    /// The worker that serves the connection.
     pub worker: Rc<Worker>,
-    /// Where it came from and where it was meant to go.
+    /// Source and original destination of the connection.
     pub downstream: Downstream,
-    /// The same, as decisions see it.
+    /// Connection properties in the form that the core uses for routing.
     pub connection: Arc<Connection>,
-    /// The most of a request's body that is kept.
+    /// Maximum number of request body bytes that are buffered.
     pub buffer_limit: usize,
-    /// Set while a request is dropped whose stream the client has reset.
+    /// True while a request is being dropped because the client reset its stream.
     pub resetting: Rc<Cell<bool>>,
     stats: Arc<HttpStats>,
     inbound: bool,
-    /// Who the client is by his certificate.
+    /// The client's identity, from its certificate.
     client: Option<Arc<str>>,
-    /// Each request needs one; those of requests that are over serve the next.
+    /// Timers of finished requests, which later requests reuse.
     deadlines: RefCell<Vec<Deadline>>,
 }
 
@@ -66,7 +67,7 @@ impl HttpConnection {
         }
     }
 
-    /// Counts a request that begins.
+    /// Updates the statistics for a new request.
     pub(crate) fn record_start(&self) {
         self.stats.add(HttpStat::RequestTotal);
         self.stats.add(HttpStat::RequestActive);
@@ -78,7 +79,7 @@ impl HttpConnection {
         });
     }
 
-    /// Counts what a guard has decided.
+    /// Records the verdict of an RBAC or JWT filter.
     pub(crate) fn record_verdict(&self, head: &RequestHead, verdict: &Verdict) {
         match verdict {
             Verdict::Rbac(true) => self.stats.add(HttpStat::RulesAllowed),
@@ -98,7 +99,7 @@ impl HttpConnection {
         }
     }
 
-    /// Counts what an authorizer has.
+    /// Records the result of an external authorization check.
     pub(crate) fn record_ext_authz(&self, result: &Authorization) {
         self.stats.add(match result {
             Authorization::Allowed(_) => HttpStat::AuthorizerOk,
@@ -107,12 +108,12 @@ impl HttpConnection {
         });
     }
 
-    /// Whether logs or labels may want the headers of responses.
+    /// Returns true if access logs or metric labels may need the response headers.
     pub(crate) fn needs_response_headers(&self) -> bool {
         !self.connection.hcm.access_logs.is_empty() || !self.downstream.metrics.is_empty()
     }
 
-    /// What we tell the server's proxy of our workload: only inside the mesh.
+    /// Returns the peer metadata header to send upstream. It is sent only to workloads inside the mesh.
     pub(crate) fn outbound_metadata(&self, exchange: &Exchange) -> Option<HeaderValue> {
         if self.inbound || exchange.cluster()?.config.external {
             return None;
@@ -121,7 +122,7 @@ impl HttpConnection {
         self.worker.shared.peer_header.clone()
     }
 
-    /// The client's workload, as its proxy tells; the header goes no further.
+    /// Removes the peer metadata header and, on inbound connections, returns the client workload that it describes.
     pub(crate) fn inbound_peer(&self, headers: &mut Headers) -> Option<Arc<Peer>> {
         let value = headers.remove(&PEER_METADATA)?;
         if !self.inbound {
@@ -130,8 +131,9 @@ impl HttpConnection {
         value.to_str().ok().map(|text| self.worker.peer(text))
     }
 
-    /// The service that was asked for, as Istio's metrics name it, where the request went to none: the one that the route
-    /// leads to; where there is none, the client's own word for it, with which a gateway's clients could fill the metrics.
+    /// Returns the destination service for Istio's metrics when the request did not reach one. It is the route's
+    /// service if there is one, or else the request's authority. Gateways omit the authority, because their clients
+    /// could use it to inflate metric cardinality.
     fn service(&self, exchange: &Exchange) -> Option<Arc<Service>> {
         let worker = &self.worker;
         let by_route = exchange
@@ -159,7 +161,7 @@ impl HttpConnection {
         worker.service(target, system.unwrap_or(target), "")
     }
 
-    /// Counts and logs a request that is over.
+    /// Records the metrics, access log entry and span of a finished request.
     pub(crate) fn record_finished(
         &self,
         exchange: &Exchange,
@@ -280,7 +282,8 @@ fn nonzero(time: Duration) -> Option<Duration> {
     Some(time).filter(|time| !time.is_zero())
 }
 
-/// Which HTTP the client speaks; none when it left without saying.
+/// Returns `Some(true)` for HTTP/2 and `Some(false)` for HTTP/1, or `None` if the connection ends before its protocol
+/// is known.
 async fn detect_http2(
     manager: &HttpConnectionManager,
     downstream: &Downstream,
@@ -365,7 +368,7 @@ pub async fn serve(
     let max = manager.max_connection_duration;
     let drain = match max {
         None => drain,
-        // Asked to go at its age, not closed.
+        // At `max_connection_duration`, the connection is drained rather than closed.
         Some(max) => {
             let aged = drain.child();
             let target = aged.clone();
@@ -423,7 +426,7 @@ async fn serve_http1(
     }
 }
 
-/// Counts and logs a request that was none.
+/// Counts and logs a request that was rejected because its head is invalid.
 fn record_rejected(http: &HttpConnection, error: &head::HeadError, begin: Instant) {
     let status = error.status();
     http.stats.add(HttpStat::RequestTotal);

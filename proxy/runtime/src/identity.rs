@@ -1,5 +1,5 @@
-//! The workload's own identity: a key that is made here and sent to no server, the certificate that the servers give
-//! for it, and how people and applications in the pod get to see them.
+//! Workload identity for mTLS: a private key that is generated here and never sent to a server, the certificate that
+//! the control plane issues for it, and their exposure to operators and to applications in the pod.
 
 pub mod workload_api;
 
@@ -17,18 +17,20 @@ use crate::peer_cert;
 use crate::shared::Shared;
 use crate::tls::{self, Secret};
 
-/// Istio's names for the secret with a workload's certificate,
+/// Istio's SDS name for the secret that holds the workload certificate.
 pub const WORKLOAD_SECRET: &str = "default";
-/// and for that with the authorities which it believes.
+/// Istio's SDS name for the secret that holds the trusted CA bundle.
 pub const ROOT_CA_SECRET: &str = "ROOTCA";
-/// A proxy whose clock is far ahead takes every certificate for ended, and must not ask without pause.
+/// Minimum delay between renewals. A proxy whose clock is far ahead sees every certificate as expired and would
+/// otherwise renew in a tight loop.
 const MIN_RENEWAL_DELAY: Duration = Duration::from_secs(2);
 const DAY_S: u64 = 24 * 3600;
 
-/// A key that waits for its certificate.
+/// A private key whose certificate has not been issued yet.
 pub(crate) struct PendingKey {
     pair: rcgen::KeyPair,
-    /// PKCS #10 in PEM. It names nobody: the servers go by our token.
+    /// PEM-encoded PKCS #10 CSR. Its subject is empty because the control plane derives the identity from the proxy's
+    /// token.
     pub csr: String,
 }
 
@@ -41,7 +43,7 @@ impl PendingKey {
         Ok(PendingKey { pair, csr })
     }
 
-    /// The key in PEM, if the chain is for it.
+    /// Returns the PEM-encoded key if it matches the leaf certificate of `chain`.
     pub fn pem_if_certified_by(&self, chain: &[u8]) -> Option<Arc<[u8]>> {
         let chain = tls::chain(chain).ok()?;
         let (_, leaf) = parse_x509_certificate(chain.first()?).ok()?;
@@ -50,39 +52,39 @@ impl PendingKey {
     }
 }
 
-/// From when to when a certificate is valid, since 1970.
+/// Returns a certificate's `notBefore` and `notAfter` as durations since the Unix epoch.
 fn validity(certificate: &CertificateDer<'_>) -> Option<[Duration; 2]> {
     let (_, parsed) = parse_x509_certificate(certificate).ok()?;
     let times = [parsed.validity().not_before, parsed.validity().not_after];
     Some(times.map(|it| Duration::from_secs(u64::try_from(it.timestamp()).unwrap_or(0))))
 }
 
-/// How long a certificate is valid still.
+/// Returns the remaining lifetime of a certificate.
 fn remaining_lifetime(shared: &Shared, certificate: &CertificateDer<'_>) -> Duration {
     let [_, end] = validity(certificate).unwrap_or_default();
     end.saturating_sub(Duration::from_nanos(shared.unix_nanos(Instant::now())))
 }
 
-/// When a certificate that has just come is to be replaced: after half of its life. Its own beginning says little, since
-/// authorities set that back for the sake of slow clocks.
+/// Returns the time at which to renew a newly issued certificate: after half of its remaining lifetime. `notBefore` is
+/// ignored because CAs backdate it to allow for clock skew.
 pub(crate) fn renewal_time(shared: &Shared, secret: &Secret) -> Option<Instant> {
     let chain = tls::chain(&secret.certificate_chain).ok()?;
     Instant::now()
         .checked_add((remaining_lifetime(shared, chain.first()?) / 2).max(MIN_RENEWAL_DELAY))
 }
 
-/// Who the workload is now.
+/// The workload's current identity.
 pub struct Identity {
-    /// `spiffe://…`
+    /// SPIFFE ID of the workload.
     pub name: String,
-    /// How long its certificate is valid still.
+    /// Remaining lifetime of the certificate.
     pub remaining_lifetime: Duration,
     secret: Arc<Secret>,
     ca_bundle: Arc<[u8]>,
 }
 
 impl Identity {
-    /// None before both secrets have come.
+    /// Returns the current identity, or `None` until both the certificate and the CA bundle have arrived.
     #[must_use]
     pub fn current(shared: &Shared) -> Option<Identity> {
         let (_, secrets) = shared.secrets();
@@ -98,7 +100,8 @@ impl Identity {
     }
 }
 
-/// Keeps the certificates in a directory under Istio's names, for ever. The key is written nowhere.
+/// Writes the certificates to `directory` under Istio's file names whenever they change. The private key is never
+/// written.
 pub async fn write_files(shared: Arc<Shared>, directory: PathBuf) {
     let mut changes = shared.subscribe_secrets();
     changes.mark_changed();
@@ -118,7 +121,7 @@ pub async fn write_files(shared: Arc<Shared>, directory: PathBuf) {
     }
 }
 
-/// All certificates that discovery has brought, as Envoy's `/certs` has them.
+/// Returns all certificates received over SDS, in the format of Envoy's `/certs` endpoint.
 pub(crate) fn certs_json(shared: &Shared) -> Value {
     let (_, secrets) = shared.secrets();
     let all = secrets.iter().map(|(name, secret)| {

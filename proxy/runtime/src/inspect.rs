@@ -1,5 +1,5 @@
-//! Looks at a connection's first bytes, when a choice depends on them, and only then: a protocol in which the server
-//! speaks first must not wait for bytes that never come.
+//! Listener filters: the TLS inspector and the HTTP inspector. A connection's first bytes are inspected only if filter
+//! chain selection depends on them, so that server-first protocols do not wait for bytes that never arrive.
 
 use std::io;
 use std::net::SocketAddr;
@@ -11,31 +11,31 @@ use crate::client_hello::{self, ClientHello, Peeked};
 use crate::detect::{self, Detected};
 use crate::h1::Transport;
 
-/// Envoy's default for listener filters.
+/// Envoy's default listener filter timeout.
 const TIMEOUT: Duration = Duration::from_secs(15);
 
-/// What was found.
+/// The result of inspecting a connection.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Inspection {
-    /// The connection is TLS.
+    /// True if the connection uses TLS.
     pub tls: bool,
-    /// The server name.
+    /// SNI from the ClientHello.
     pub server_name: Option<String>,
-    /// The protocols that TLS offers, or the one detected.
+    /// ALPN protocols from the ClientHello, or the detected HTTP version.
     pub protocols: Vec<String>,
 }
 
-/// What has to be looked for.
+/// The inspectors to run on a connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Inspectors {
-    /// TLS.
+    /// Run the TLS inspector.
     pub tls: bool,
-    /// HTTP in the clear.
+    /// Run the HTTP inspector, which detects plaintext HTTP.
     pub http: bool,
 }
 
-/// What has to be looked for on a connection to this destination: what the listener inspects, as far as the chains
-/// that are left differ by it.
+/// Returns the inspectors needed for a connection to `destination`: those that the listener enables and whose result
+/// the candidate filter chains match on.
 #[must_use]
 pub fn needed_inspectors(listener: &Listener, destination: SocketAddr) -> Inspectors {
     let filters = &listener.listener_filters;
@@ -73,7 +73,7 @@ pub fn needed_inspectors(listener: &Listener, destination: SocketAddr) -> Inspec
     inspectors
 }
 
-/// What the bytes say so far; none asks for more.
+/// Classifies the bytes read so far. Returns `None` if more are needed.
 fn classify(bytes: &[u8], inspectors: Inspectors) -> Option<Inspection> {
     if inspectors.tls {
         match detect::is_tls(bytes) {
@@ -120,10 +120,10 @@ fn classify(bytes: &[u8], inspectors: Inspectors) -> Option<Inspection> {
     Some(Inspection::default())
 }
 
-/// Reads until the bytes say what was asked, or no more come.
+/// Reads until the inspectors reach a result or the input ends.
 ///
 /// # Errors
-/// When the connection fails, ends without a byte, or is silent for longer than the listener allows.
+/// Fails if the connection fails, closes without sending a byte, or exceeds the listener filter timeout.
 pub async fn inspect(
     transport: &mut Transport,
     listener: &Listener,
@@ -161,10 +161,10 @@ async fn fill(transport: &mut Transport) -> io::Result<usize> {
     std::future::poll_fn(|context| transport.poll_fill(context)).await
 }
 
-/// Whether the client starts HTTP/2 with prior knowledge. Reads no more than it takes to tell.
+/// Returns true if the client starts HTTP/2 with prior knowledge. Reads no more than is needed to decide.
 ///
 /// # Errors
-/// The connection's.
+/// Returns the connection's I/O error.
 pub async fn is_http2(transport: &mut Transport) -> io::Result<bool> {
     loop {
         let available = transport.input.len().min(detect::PREFACE.len());

@@ -1,13 +1,16 @@
-//! The proxy: sidecar, gateway, a node's proxy and forward proxy in one program.
+//! The Envoy-compatible data plane. One binary serves as sidecar, gateway, node proxy and forward proxy.
 //!
-//! In come connections (redirected ones, or to a gateway's ports) and configuration (xDS, or a static snapshot); out
-//! go connections to the endpoints that `proxy/core` chose, telemetry and logs. Every decision is taken there; here
-//! it is carried out.
+//! Its inputs are downstream connections (redirected, or to a gateway's ports) and configuration (xDS or a static
+//! snapshot). Its outputs are upstream connections, telemetry and logs. `proxy/core` makes every routing decision, and
+//! this crate performs the I/O.
 //!
-//! Invariants: a worker is one thread and shares nothing mutable with the others but the decisions' state; a
-//! configuration takes effect as one snapshot, for connections and requests that start after it; the last good one
-//! stays when the control plane is gone or sends what cannot be applied; nothing is buffered without a named limit;
-//! an idle connection owns no buffer.
+//! Invariants:
+//!
+//! - A worker is one thread. Workers share no mutable state except that of `proxy/core`.
+//! - Configuration is applied as an atomic snapshot, and affects connections and requests that start afterwards.
+//! - The last valid configuration stays active if the control plane is unreachable or sends an invalid one.
+//! - Every buffer has a named limit.
+//! - An idle connection holds no buffer.
 
 mod admin;
 mod admin_client;
@@ -66,7 +69,7 @@ pub use worker::Worker;
 use std::rc::Rc;
 use std::sync::Arc;
 
-/// Starts what runs once a process, on this worker: the resolution of names, and the sweeps of outlier detection.
+/// Spawns the per-process background tasks on this worker: DNS resolution and outlier detection sweeps.
 pub fn spawn_background(shared: &Arc<Shared>, net: &Rc<dyn net::Net>) {
     tokio::task::spawn_local(dns::run(shared.clone(), net.clone()));
     tokio::task::spawn_local(outlier_sweep::run(shared.clone()));

@@ -1,5 +1,6 @@
-//! Listeners: sockets are kept as long as some listener of the snapshot wants their address, so that a changed listener
-//! loses no connection; connections keep the listener they began with until it has drained.
+//! Listener management and downstream connection setup. A socket stays open as long as any listener in the snapshot
+//! uses its address, so that updating a listener drops no connections. A connection keeps the listener configuration
+//! that it started with until it is drained.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -26,34 +27,34 @@ use crate::proxy_protocol::ConnectionAddresses;
 use crate::worker::Worker;
 use crate::{http, network_rbac, tcp, tls};
 
-/// How long connections of a listener that changed or went away may finish (Istio gives Envoy 45 s).
+/// How long connections of a changed or removed listener may keep running. Istio configures Envoy with the same 45 s.
 pub const DRAIN_TIME: Duration = Duration::from_secs(45);
-/// A pause after accept fails: out of descriptors, most likely.
+/// Delay after a failed `accept`, which usually means that file descriptors are exhausted.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
-/// A pause before another attempt to listen.
+/// Delay before a failed bind is retried.
 const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Envoy's default for TLS handshakes of clients.
+/// Envoy's default timeout for downstream TLS handshakes.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// A listener in force, with the connections that it drains.
+/// An active listener and the drain signal of its connections.
 pub struct ActiveListener {
-    /// Its configuration.
+    /// The listener's configuration.
     pub listener: Arc<Listener>,
-    /// For its connections.
+    /// Drain signal for the listener's connections.
     pub drain: Drain,
 }
 
 #[derive(Default)]
 struct Tables {
     by_name: BTreeMap<Arc<str>, Rc<ActiveListener>>,
-    /// By the address of the socket.
+    /// Listeners that bind a socket, by socket address.
     bound: BTreeMap<SocketAddr, Rc<ActiveListener>>,
-    /// By original destination.
+    /// Virtual listeners, by original destination.
     matching: BTreeMap<SocketAddr, Rc<ActiveListener>>,
     sockets: BTreeMap<SocketAddr, CancellationToken>,
 }
 
-/// A worker's listeners.
+/// The listeners of one worker.
 #[derive(Default)]
 pub struct Listeners(RefCell<Tables>);
 
@@ -62,7 +63,7 @@ fn addresses(listener: &Listener) -> impl Iterator<Item = SocketAddr> + '_ {
 }
 
 impl Listeners {
-    /// Takes the listeners of a snapshot. Returns the sockets that are to be opened.
+    /// Replaces the listeners with those of `snapshot`. Returns the sockets that must be opened.
     fn swap(
         &self,
         snapshot: &Snapshot,
@@ -121,7 +122,7 @@ impl Listeners {
         opening
     }
 
-    /// Whether there is to be a socket at the address.
+    /// Returns true if a listener is configured to bind `address`.
     pub fn binds(&self, address: SocketAddr) -> bool {
         self.0.borrow().sockets.contains_key(&address)
     }
@@ -130,7 +131,8 @@ impl Listeners {
         self.0.borrow().bound.get(&address).cloned()
     }
 
-    /// The listener of an original destination: that address, or any address of that port.
+    /// Returns the virtual listener for an original destination, matching the exact address first and then the wildcard
+    /// address with that port.
     fn at_destination(&self, destination: SocketAddr) -> Option<Rc<ActiveListener>> {
         let tables = self.0.borrow();
         let any = match destination {
@@ -145,7 +147,7 @@ impl Listeners {
             .cloned()
     }
 
-    /// Stops accepting.
+    /// Stops accepting connections on all sockets.
     pub fn close(&self) {
         for socket in self.0.borrow().sockets.values() {
             socket.cancel();
@@ -162,8 +164,8 @@ fn start_draining(active: &Rc<ActiveListener>) {
     });
 }
 
-/// Puts a snapshot's listeners in force. Completes when each socket listens or has failed once; those that failed are
-/// tried again.
+/// Applies a snapshot's listeners. Completes when every socket is listening or has failed once. Failed binds are
+/// retried in the background.
 pub async fn apply(worker: &Rc<Worker>, snapshot: &Snapshot) {
     for (address, options, token) in worker.listeners.swap(snapshot, &worker.drain) {
         match worker.net.listen(address, options).await {
@@ -225,32 +227,32 @@ async fn accept(
     }
 }
 
-/// What is known of a client's connection.
+/// Properties of a downstream connection.
 pub struct Downstream {
-    /// The listener it came by.
+    /// The listener that accepted the connection.
     pub active: Rc<ActiveListener>,
-    /// The peer.
+    /// The client's address.
     pub peer: SocketAddr,
-    /// Where it was meant to go.
+    /// The original destination address.
     pub destination: SocketAddr,
-    /// Whether it is TLS that ends here.
+    /// True if the proxy terminates TLS on this connection.
     pub tls: bool,
-    /// The client's certificate, which was found good.
+    /// The client's verified certificate.
     pub certificate: Option<Arc<PeerCertificate>>,
-    /// The identity in our own.
+    /// The identity in the certificate that the proxy presented.
     pub own_identity: Option<Arc<str>>,
-    /// The filter chain's changes to metrics.
+    /// The filter chain's metric overrides.
     pub metrics: Arc<[MetricOverride]>,
-    /// The server name it asked for.
+    /// SNI sent by the client.
     pub server_name: Option<String>,
     /// The filter chain's name.
     pub chain: Arc<str>,
-    /// A number of the connection.
+    /// Connection ID.
     pub id: u64,
 }
 
 impl Downstream {
-    /// From where to where the client connected.
+    /// Returns the connection's source and original destination.
     #[must_use]
     pub fn ends(&self) -> ConnectionAddresses {
         ConnectionAddresses {
@@ -328,16 +330,16 @@ async fn connection(worker: &Rc<Worker>, bound: Rc<ActiveListener>, accepted: Ac
     }
 }
 
-/// A connection as it is after TLS, where that ends here.
+/// A connection after optional TLS termination.
 struct Secured {
     transport: Transport,
-    /// What was agreed on.
+    /// The negotiated ALPN protocol.
     protocol: Option<Vec<u8>>,
     certificate: Option<Arc<PeerCertificate>>,
     own_identity: Option<Arc<str>>,
 }
 
-/// Ends TLS, if the chain does. Only the planted bug has anybody `let_in` without.
+/// Terminates TLS if the filter chain requires it. `skip_tls` is set only by the planted bug that admits plaintext.
 async fn terminate_tls(
     worker: &Rc<Worker>,
     chain: &FilterChain,
@@ -375,7 +377,7 @@ async fn terminate_tls(
             let presented = session.peer_certificates().and_then(<[_]>::first);
             let certificate =
                 presented.map(|presented| peer_cert::client(presented, details, &server_tls.uris));
-            // Whose certificate cannot be read is nobody.
+            // Close the connection if the client certificate cannot be parsed.
             let certificate = certificate.transpose().ok()?.map(Arc::new);
             Some(Secured {
                 transport: Transport::new(Box::new(stream) as Stream, BytesMut::new()),

@@ -1,11 +1,12 @@
-//! The proxy as a program of its own.
+//! Entry point of the standalone proxy binary.
 
 use std::process::ExitCode;
 
 #[global_allocator]
 static ALLOCATOR: trireme_proxy::Allocator = trireme_proxy::Allocator;
 
-/// Runs before the first allocation: a heap in huge pages starts with 6 MiB of them, of which we need one.
+/// Disables transparent huge pages before the first allocation. With them, the heap starts at 6 MiB, although the proxy
+/// needs only 1 MiB.
 extern "C" fn without_huge_pages() {
     trireme_proxy::without_huge_pages();
 }

@@ -1,4 +1,4 @@
-//! Copies of requests, whose answers nobody waits for.
+//! Request mirroring: sends fire-and-forget copies of requests.
 
 use std::pin::Pin;
 use std::rc::Rc;
@@ -14,10 +14,10 @@ use crate::attempt::{Attempt, Failure, Progress};
 use crate::body::Body;
 use crate::http::HttpConnection;
 
-/// A mirror without a timeout of its own is given up after Envoy's default for routes.
+/// Timeout of a mirrored request that has none configured. This is Envoy's default route timeout.
 const TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Sends a copy. It counts for the limits and the health of its cluster as any request does.
+/// Sends a mirrored request. Like any request, it counts towards the cluster's circuit breakers and outlier detection.
 pub fn send(http: &Rc<HttpConnection>, mirrored: MirrorRequest, body: Bytes) {
     let timeout = mirrored.timeout.unwrap_or(TIMEOUT);
     let http = http.clone();
@@ -65,7 +65,7 @@ async fn send_and_discard(http: &Rc<HttpConnection>, mirrored: MirrorRequest, bo
             }
             Progress::Head(received) => {
                 let mut received = received;
-                // Read to its end, so that the connection can be used again.
+                // Read the body to its end so that the connection can be reused.
                 while let Some(Ok(_)) =
                     std::future::poll_fn(|context| Pin::new(&mut received.body).poll_frame(context))
                         .await

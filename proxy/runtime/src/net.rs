@@ -1,6 +1,6 @@
-//! What the proxy asks of the network: listening, connecting, resolving. The real one is [`System`];
-//! the simulator brings its own, so nothing beyond this trait may need a socket. The tunnels' relay takes those that it
-//! finds to be the kernel's, and leaves all others alone.
+//! Network abstraction: listening, connecting and name resolution. [`System`] is the real implementation and the
+//! simulator provides its own, so code outside this module must not depend on real sockets. The one exception is the
+//! tunnel relay, which takes over streams that are kernel sockets and leaves others alone.
 
 use std::any::Any;
 use std::future::Future;
@@ -23,66 +23,66 @@ pub use prefixed::Prefixed;
 pub use resolve::Resolver;
 pub use system::System;
 
-/// A connection, whatever carries it.
+/// A byte stream over any transport.
 pub trait Io: AsyncRead + AsyncWrite + Unpin + Any {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Any> Io for T {}
 
-/// An erased connection. The dynamic call costs nothing beside the system call it makes.
+/// A type-erased connection. Dynamic dispatch is negligible compared with the system call that follows.
 pub type Stream = Box<dyn Io>;
-/// A future of this worker.
+/// A boxed future that stays on the current worker (not `Send`).
 pub type Local<'a, T> = Pin<Box<dyn Future<Output = T> + 'a>>;
 
-/// How to listen.
+/// Options for a listening socket.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ListenOptions {
-    /// Connections are addressed to others and were redirected here: find out to whom.
+    /// Look up the original destination of redirected connections.
     pub original_destination: bool,
-    /// Accept for addresses that are not ours (TPROXY).
+    /// Accept connections for non-local addresses (TPROXY).
     pub transparent: bool,
 }
 
-/// How to connect.
+/// Options for an outgoing connection.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ConnectOptions {
-    /// The source address to keep: with one that is not ours the socket is made transparent.
+    /// Source address to bind. The socket is made transparent, so that the address may be non-local.
     pub source: Option<SocketAddr>,
-    /// TCP keep-alive; none is off.
+    /// TCP keepalive settings, or `None` to disable it.
     pub keepalive: Option<TcpKeepalive>,
 }
 
-/// A connection that arrived.
+/// An accepted connection.
 pub struct Accepted {
-    /// The connection.
+    /// The connection's byte stream.
     pub stream: Stream,
-    /// Who connected.
+    /// The client's address.
     pub peer: SocketAddr,
-    /// Where it arrived.
+    /// The local address of the socket.
     pub local: SocketAddr,
-    /// Where it was meant to go, when it was redirected.
+    /// The original destination, if the connection was redirected.
     pub original: Option<SocketAddr>,
 }
 
-/// What a name stands for.
+/// The result of resolving a host name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Resolved {
-    /// Its addresses, in the order of the answer.
+    /// Addresses, in the order of the DNS response.
     pub addresses: Vec<IpAddr>,
-    /// How long the answer holds, when the resolver says so.
+    /// TTL of the records, if the resolver reports one.
     pub ttl: Option<Duration>,
 }
 
 /// A listening socket.
 pub trait Listener {
-    /// The address it listens on.
+    /// Returns the listening address.
     ///
     /// # Errors
-    /// When the system cannot tell.
+    /// Fails if the socket's address cannot be read.
     fn local(&self) -> io::Result<SocketAddr>;
-    /// The next connection. Cancelling loses none.
+    /// Accepts the next connection. This is cancel-safe.
     fn accept(&self) -> Local<'_, io::Result<Accepted>>;
 }
 
-/// The network of one worker.
+/// Network access for one worker.
 pub trait Net {
     /// Listens on an address.
     fn listen(
@@ -90,7 +90,7 @@ pub trait Net {
         address: SocketAddr,
         options: ListenOptions,
     ) -> Local<'_, io::Result<Box<dyn Listener>>>;
-    /// Connects to an address. The caller limits the time.
+    /// Connects to an address. The caller applies the timeout.
     fn connect(
         &self,
         address: SocketAddr,

@@ -1,4 +1,4 @@
-//! Whether a connection may be served, and what is told of dry runs and audits.
+//! Connection-level authorization (network RBAC and ext_authz), and logging of dry-run and audit results.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -14,10 +14,10 @@ use crate::ext_authz;
 use crate::listener::Downstream;
 use crate::worker::Worker;
 
-/// Istio's trial that only chooses whom an authorizer is asked about.
+/// Prefix of Istio's shadow rules that only select which traffic is sent to ext_authz.
 const EXT_AUTHZ_SHADOW_PREFIX: &str = "istio_ext_authz_";
 
-/// Why it may not, in Envoy's words. Nothing of it has been passed on yet.
+/// Authorizes a connection before any data is forwarded. Returns Envoy's termination details if it is denied.
 pub async fn denial_reason(
     worker: &Rc<Worker>,
     chain: &FilterChain,
@@ -73,7 +73,7 @@ pub async fn denial_reason(
     None
 }
 
-/// Tells of the verdicts that change no answer, and that nobody would see otherwise.
+/// Reports dry-run and audit verdicts, which do not affect the response and would otherwise be invisible.
 pub fn report_verdict(
     worker: &Worker,
     downstream: &Downstream,

@@ -1,16 +1,16 @@
-//! The proxy of a node: one process that is, to each pod without a sidecar, what a sidecar would be.
+//! The node proxy (ambient mode): one process that acts as the sidecar of every pod on the node that has none.
 //!
-//! The node's agent says which pods by the directory that this is started with:
+//! The node agent enrolls pods through the directory that the process is started with:
 //!
 //! ```text
-//! pods/NAME/order.json   a pod to serve, see `seat`; a NAME is never used twice
-//! pods/NAME/root/        all files that its configuration can name
-//! proxy.sock             any byte from the agent means "look again"; each line to it is a JSON object of all NAMEs,
-//!                        with `true` for a pod that is served and otherwise the reason
+//! pods/NAME/order.json   enrollment of a pod, see `pod_worker`; a NAME is never reused
+//! pods/NAME/root/        the only files that the pod's configuration can refer to
+//! proxy.sock             any byte from the agent triggers a rescan; each line sent back is a JSON object
+//!                        that maps every NAME to `true` if the pod is served, or else to the reason
 //! proxy.pid, proxy.log
 //! ```
 //!
-//! It goes on while the agent is away, and ends when no pod is left.
+//! The process keeps running while the agent is down, and exits when no pod is left.
 
 mod pod_worker;
 
@@ -32,24 +32,25 @@ use tokio_util::task::AbortOnDropHandle;
 
 use pod_worker::PodWorker;
 
-/// How often the directory and the log are looked at when nobody asks.
+/// Interval at which the directory is rescanned and the log size is checked, in addition to rescans that the agent
+/// triggers.
 const RESCAN_INTERVAL: Duration = Duration::from_secs(2);
-/// The log begins anew at this size, and one older file is kept: as with a container's.
+/// Size at which the log is rotated. One older file is kept, as for container logs.
 const MAX_LOG_BYTES: u64 = 10 * 1024 * 1024;
 const LOG: &str = "proxy.log";
 
-/// What the agent is told of each pod.
+/// Per-pod status that is reported to the node agent.
 type States = watch::Sender<BTreeMap<String, Value>>;
 
-/// The pods that have a thread.
+/// The worker threads of all enrolled pods.
 struct PodWorkers {
     serving: BTreeMap<String, (CancellationToken, JoinHandle<()>)>,
-    /// Threads that send their last reports.
+    /// Stopped threads that are still sending their final reports.
     stopping: Vec<JoinHandle<()>>,
     states: States,
 }
 
-/// Serves the pods of `directory` until there is none.
+/// Serves the pods enrolled in `directory` until none is left.
 pub(crate) async fn run(directory: &Path) -> anyhow::Result<()> {
     let within = |name: &str| directory.join(name);
     let _lock = lock_pid_file(&within("proxy.pid")).with_context(|| {
@@ -79,7 +80,7 @@ pub(crate) async fn run(directory: &Path) -> anyhow::Result<()> {
         }
         tokio::select! {
             Ok((stream, _)) = listener.accept() => {
-                // A node has one agent: the newest.
+                // A node has one agent, so a new connection replaces the previous one.
                 let connection = serve_agent(stream, rescan_sender.clone(), workers.states.subscribe());
                 _agent = Some(AbortOnDropHandle::new(tokio::task::spawn_local(connection)));
             }
@@ -88,18 +89,18 @@ pub(crate) async fn run(directory: &Path) -> anyhow::Result<()> {
         }
     }
     for thread in workers.stopping {
-        // A panic has been printed.
+        // The panic hook has already printed any panic.
         let _ = thread.join();
     }
     Ok(())
 }
 
 impl PodWorkers {
-    /// Begins and ends threads, so that each order has one.
+    /// Starts and stops threads so that each enrolled pod has exactly one.
     fn reconcile(&mut self, pods: &Path) -> io::Result<()> {
         let enrolled = enrolled_pods(pods)?;
         self.stopping.retain(|thread| !thread.is_finished());
-        // One that has failed is begun again.
+        // A failed thread is removed here and restarted below.
         let finished = self.serving.extract_if(.., |name, (_, thread)| {
             !enrolled.contains(name) || thread.is_finished()
         });
@@ -129,7 +130,7 @@ impl PodWorkers {
     }
 }
 
-/// The names of all pods that have an order.
+/// Returns the names of all pods that have an enrollment file.
 fn enrolled_pods(pods: &Path) -> io::Result<BTreeSet<String>> {
     let entries = match std::fs::read_dir(pods) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeSet::new()),
@@ -149,7 +150,7 @@ fn enrolled_pods(pods: &Path) -> io::Result<BTreeSet<String>> {
     Ok(names)
 }
 
-/// Until the agent goes.
+/// Serves the node agent's connection until the agent disconnects.
 async fn serve_agent(
     mut stream: UnixStream,
     rescan_sender: watch::Sender<()>,
@@ -171,7 +172,7 @@ async fn serve_agent(
     }
 }
 
-/// Locks the file for as long as the answer lives, and writes our number into it.
+/// Locks the PID file and writes the process ID to it. The lock is held until the returned file is dropped.
 fn lock_pid_file(path: &Path) -> io::Result<File> {
     let mut options = File::options();
     let mut file = options
@@ -185,22 +186,22 @@ fn lock_pid_file(path: &Path) -> io::Result<File> {
     Ok(file)
 }
 
-/// By way of the open directory: its path may be longer than a socket's address holds.
+/// Binds `proxy.sock` through `/proc/self/fd`, because the directory's path may be too long for a socket address.
 fn listen(directory: &Path) -> io::Result<UnixListener> {
     let directory = File::open(directory)?;
     let address = format!("/proc/self/fd/{}/proxy.sock", directory.as_raw_fd());
-    // That of a proxy before us, if there was one.
+    // Remove a stale socket left by a previous process.
     let _ = std::fs::remove_file(&address);
     UnixListener::bind(address)
 }
 
-/// The connections of all pods count against one limit.
+/// Raises the soft file descriptor limit to the hard limit, because the connections of all pods count against it.
 fn raise_fd_limit() {
     let mut limit = libc::rlimit {
         rlim_cur: 0,
         rlim_max: 0,
     };
-    // SAFETY: both calls get a struct of ours that outlives them.
+    // SAFETY: both calls receive a pointer to a local struct that outlives them.
     unsafe {
         if libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut limit) == 0 {
             limit.rlim_cur = limit.rlim_max;
@@ -209,7 +210,7 @@ fn raise_fd_limit() {
     }
 }
 
-/// Begins the file anew that both outputs lead to, if it is full.
+/// Rotates the file that stdout and stderr write to, if it has reached the size limit.
 fn rotate(log: &Path) -> io::Result<()> {
     if std::fs::metadata(log)?.len() < MAX_LOG_BYTES {
         return Ok(());
@@ -217,7 +218,7 @@ fn rotate(log: &Path) -> io::Result<()> {
     std::fs::rename(log, log.with_extension("log.1"))?;
     let fresh = File::options().append(true).create(true).open(log)?;
     for output in [libc::STDOUT_FILENO, libc::STDERR_FILENO] {
-        // SAFETY: both descriptors are open, and the second stays so.
+        // SAFETY: both descriptors are open, and `dup2` leaves the target open.
         if unsafe { libc::dup2(fresh.as_raw_fd(), output) } < 0 {
             return Err(io::Error::last_os_error());
         }

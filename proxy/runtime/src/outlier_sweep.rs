@@ -1,4 +1,4 @@
-//! The sweeps of outlier detection: when one is due, and no timer otherwise.
+//! Timer task that runs the periodic sweeps of outlier detection when they are due.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,10 +8,11 @@ use rand_chacha::ChaCha8Rng;
 
 use crate::shared::Shared;
 
-/// A cluster's first use does not wake us; its first sweep is an interval later, and is seen within this time.
+/// Maximum sleep between checks. A cluster's first use does not wake the task, so its first sweep, due one interval
+/// later, is noticed within this time.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Sweeps for ever.
+/// Runs outlier detection sweeps and never returns.
 pub async fn run(shared: Arc<Shared>) {
     let mut rng = ChaCha8Rng::seed_from_u64(shared.seed());
     loop {

@@ -1,4 +1,5 @@
-//! What a peer's certificate says of it.
+//! Peer certificate inspection: subject alternative names (SANs), identity checks and the `x-forwarded-client-cert`
+//! header.
 
 use std::fmt::Write as _;
 use std::io;
@@ -14,15 +15,15 @@ use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
 use x509_parser::objects::{oid_registry, oid2abbrev};
 
-/// Letters in a line of PEM.
+/// Number of characters in a PEM line.
 const PEM_LINE_LENGTH: usize = 64;
 
-/// What a certificate is for, by kind.
+/// A certificate's subject alternative names, by type.
 #[derive(Debug, Default)]
 pub struct SubjectAltNames {
     pub uris: Vec<String>,
     pub dns: Vec<String>,
-    /// Addresses, of mail and of IP.
+    /// Email and IP address SANs.
     pub others: Vec<String>,
 }
 
@@ -33,7 +34,7 @@ impl SubjectAltNames {
     }
 }
 
-/// SHA-256, in hex.
+/// Returns the hex-encoded SHA-256 digest of a certificate.
 pub fn digest(certificate: &CertificateDer<'_>) -> String {
     let digest = ring::digest::digest(&ring::digest::SHA256, certificate);
     let mut text = String::with_capacity(64);
@@ -56,10 +57,10 @@ fn read<T>(
     inspect(&parsed)
 }
 
-/// What a certificate is for (its subject alternative names).
+/// Returns a certificate's subject alternative names.
 ///
 /// # Errors
-/// When it cannot be read.
+/// Fails if the certificate cannot be parsed.
 pub fn names(certificate: &CertificateDer<'_>) -> Result<SubjectAltNames, rustls::Error> {
     read(certificate, alternative_names)
 }
@@ -85,10 +86,10 @@ fn alternative_names(certificate: &X509Certificate<'_>) -> Result<SubjectAltName
     Ok(names)
 }
 
-/// That a server is who it is said to be.
+/// Verifies that the server's certificate has `identity` as a URI SAN.
 ///
 /// # Errors
-/// When its certificate is for somebody else.
+/// Fails if the certificate is invalid or was issued to another identity.
 pub fn verify_identity(presented: Option<&[CertificateDer<'_>]>, identity: &str) -> io::Result<()> {
     let names = presented.and_then(<[_]>::first).map(names).transpose();
     let names = names.map_err(io::Error::other)?.unwrap_or_default();
@@ -101,7 +102,7 @@ pub fn verify_identity(presented: Option<&[CertificateDer<'_>]>, identity: &str)
     )))
 }
 
-/// Whom it names, the nearest first (RFC 2253).
+/// Returns the subject as an RFC 2253 string, with the most specific component first.
 fn subject(certificate: &X509Certificate<'_>) -> String {
     let parts = certificate.subject().iter().map(|part| {
         let attributes = part.iter().map(|attribute| {
@@ -124,7 +125,7 @@ fn subject(certificate: &X509Certificate<'_>) -> String {
     parts.join(",")
 }
 
-/// PEM as a header carries it.
+/// Returns the certificate as URL-encoded PEM, for use in a header.
 fn escaped_pem(certificate: &CertificateDer<'_>) -> String {
     let text = STANDARD.encode(certificate);
     let mut pem = String::from("-----BEGIN CERTIFICATE-----\n");
@@ -149,11 +150,11 @@ fn escaped_pem(certificate: &CertificateDer<'_>) -> String {
     escaped
 }
 
-/// A client by its certificate, with what `x-forwarded-client-cert` is to tell of it. `own` are the URIs that our
-/// certificate is for.
+/// Parses a client certificate and builds its `x-forwarded-client-cert` value. `local_uris` are the URI SANs of the
+/// proxy's own certificate.
 ///
 /// # Errors
-/// When it cannot be read.
+/// Fails if the certificate cannot be parsed.
 pub fn client(
     certificate: &CertificateDer<'_>,
     details: ClientCertDetails,
@@ -182,7 +183,7 @@ pub fn client(
         }
         let boxed = |names: &[String]| names.iter().map(|name| name.as_str().into()).collect();
         Ok(PeerCertificate {
-            // What no header may have is not told.
+            // Use an empty value if the result is not a valid header value.
             forwarded: HeaderValue::from_str(&parts.join(";"))
                 .unwrap_or(HeaderValue::from_static("")),
             uris: boxed(&names.uris),

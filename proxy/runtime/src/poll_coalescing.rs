@@ -1,8 +1,8 @@
-//! How often a worker asks the kernel what has come: what a network card does for its interrupts.
+//! Poll coalescing: limits how often a worker polls the kernel for I/O events, like interrupt coalescing in a NIC.
 //!
-//! A worker that is quicker than its load falls asleep and is woken for every other message, which costs as much as passing
-//! the message on. So where many come, it lets a short time pass between two looks, and finds several. That time is a fraction
-//! of what answers take anyway, and there is none for few requests or for quick answers.
+//! A worker that is faster than its load sleeps and wakes for almost every message, which costs as much as forwarding
+//! the message. At high request rates it therefore waits briefly between polls and handles several messages at once.
+//! The delay is a fraction of the observed response time, and is zero at low rates or when responses are fast.
 
 use std::cell::RefCell;
 use std::time::Duration;
@@ -10,26 +10,28 @@ use std::time::Duration;
 use tokio::runtime::Builder;
 use tokio::time::Instant;
 
-/// The longest time between two looks: more saves little.
+/// Maximum interval between polls. A longer one saves little.
 const MAX_POLL_INTERVAL: Duration = Duration::from_micros(400);
-/// The time between two looks is this part of an answer's time. A request and its answer wait half of it each, on average.
+/// The poll interval is the mean response time divided by this. A request and its response each wait half an interval
+/// on average.
 const LATENCY_DIVISOR: u32 = 2;
-/// Requests that must come between two looks, on average: a timer costs as much as being woken twice.
+/// Minimum mean number of requests per poll interval. A timer costs as much as two wake-ups.
 const MIN_REQUESTS_PER_POLL: u32 = 2;
-/// A worker with fewer requests in a second has time to spare.
+/// Request rate below which a worker has spare CPU and does not coalesce.
 const MIN_REQUESTS_PER_SECOND: u32 = 10_000;
-/// Less is not worth a timer.
+/// Delays shorter than this are not worth a timer.
 const MIN_DELAY: Duration = Duration::from_micros(20);
-/// The load is judged this often: after a hundred requests, where it is high enough to matter.
+/// Interval at which the load is evaluated. At the minimum rate for coalescing, it covers 100 requests.
 const WINDOW: Duration = Duration::from_millis(10);
-/// The kernel's default would add 50 µs to every pause.
+/// Timer slack of a worker thread. The kernel's default would add 50 µs to every delay.
 const TIMER_SLACK_NANOS: libc::c_ulong = 1000;
 
 #[derive(Default)]
 struct Coalescer {
     window_start: Option<Instant>,
     responses: u32,
-    /// Their times, each up to what gives [`MAX_POLL_INTERVAL`]: one slow answer must not make many quick ones wait.
+    /// Sum of response times, each capped at the value that yields [`MAX_POLL_INTERVAL`], so that one slow response
+    /// cannot delay many fast ones.
     total_latency: Duration,
     poll_interval: Duration,
     last_poll: Option<Instant>,
@@ -43,8 +45,8 @@ impl Coalescer {
             .saturating_add(latency.min(MAX_POLL_INTERVAL * LATENCY_DIVISOR));
     }
 
-    /// How long a worker waits that has nothing left to do. The time that it has worked since its last look counts, so
-    /// one that is fully loaded never waits.
+    /// Returns how long an idle worker should sleep before it polls. Time spent working since the last poll is
+    /// deducted, so a saturated worker never sleeps.
     fn pause(&mut self, now: Instant) -> Option<Duration> {
         let window = now - *self.window_start.get_or_insert(now);
         if window >= WINDOW {
@@ -66,12 +68,12 @@ thread_local! {
     static COALESCER: RefCell<Coalescer> = RefCell::default();
 }
 
-/// Something that this worker passed on was answered after so long.
+/// Records the response time of a request that this worker forwarded.
 pub fn record_response(latency: Duration) {
     COALESCER.with_borrow_mut(|coalescer| coalescer.record_response(latency));
 }
 
-/// Whether so many requests come that they are gathered.
+/// Returns true if the request rate is high enough that polls are being coalesced.
 pub fn is_loaded() -> bool {
     COALESCER.with_borrow(|coalescer| !coalescer.poll_interval.is_zero())
 }
@@ -81,9 +83,9 @@ pub fn simulate_load() {
     COALESCER.with_borrow_mut(|coalescer| coalescer.poll_interval = MAX_POLL_INTERVAL);
 }
 
-/// Has a runtime of this thread keep pace. The simulator's has none.
+/// Enables poll coalescing on a runtime for the current thread. The simulator does not use it.
 pub fn install(runtime: &mut Builder) -> &mut Builder {
-    // SAFETY: a plain call, which concerns this thread's timers.
+    // SAFETY: this `prctl` takes no pointers and affects only the calling thread's timers.
     unsafe { libc::prctl(libc::PR_SET_TIMERSLACK, TIMER_SLACK_NANOS) };
     runtime
         .on_thread_park(|| {
@@ -104,7 +106,8 @@ mod tests {
 
     const MICRO: Duration = Duration::from_micros(1);
 
-    /// The pause of a worker that has worked for so long, after a window with so many answers of each time.
+    /// Returns the delay of a worker that has been busy for `worked_micros`, after a window with the given (count,
+    /// microseconds) responses.
     fn pause(responses: &[(u32, u32)], worked_micros: u32) -> Option<u128> {
         let (mut coalescer, begin) = (Coalescer::default(), Instant::now());
         assert_eq!(coalescer.pause(begin), None);
@@ -125,7 +128,7 @@ mod tests {
     #[test]
     fn no_delay_for_low_rate_fast_responses_or_busy_worker() {
         assert_eq!(pause(&[(90, 50_000)], 0), None);
-        // One client that sends its next request at once, alone and beside a few long polls.
+        // A single closed-loop client, with and without a few long polls.
         assert_eq!(pause(&[(200, 50)], 0), None);
         assert_eq!(pause(&[(200, 50), (5, 30_000_000)], 0), None);
         assert_eq!(pause(&[(300, 50_000)], 390), None);

@@ -1,4 +1,4 @@
-//! Waiting for what seldom happens, beside what happens all the time.
+//! Future adapter for awaiting a rare event in a task that is polled frequently.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 
-/// Tells that the future has woken its task.
+/// Waker that records that the inner future has woken its task.
 struct Signal {
     woken: AtomicBool,
     task: Waker,
@@ -19,8 +19,8 @@ impl Wake for Signal {
     }
 }
 
-/// A future that is asked only after it has woken its task. Asking whether a listener drains takes two locks that all workers
-/// share; this takes none. It stays ready once it is.
+/// Polls the inner future only after it has signalled a wake-up. Polling a listener's drain signal takes two locks that
+/// all workers share, whereas this check takes none. Once ready, it stays ready.
 pub struct PollOnWake<'a, F> {
     future: Option<Pin<&'a mut F>>,
     signal: Option<Arc<Signal>>,

@@ -1,7 +1,12 @@
-//! Connections to one host: idle ones, those being made, and requests that wait for one. As Envoy has it: the newest
-//! idle connection first; a request that finds none waits, in turn, and a connection is made for it if the cluster's
-//! limit allows, or if this host has none at all; a failure to connect fails all that wait. Unlike
-//! Envoy's, the pool avoids an HTTP/2 connection whose upstream withholds the connection window.
+//! Upstream connection pool for one host: idle connections, connections being established, and pending requests. It
+//! behaves like Envoy's:
+//!
+//! - The most recently used idle connection is reused first.
+//! - A request that finds no connection waits in a FIFO queue. A new connection is opened for it if the circuit breaker
+//!   allows that, or if the host has no connection at all.
+//! - A connect failure fails all pending requests.
+//!
+//! Unlike Envoy's, the pool avoids an HTTP/2 connection whose upstream withholds the connection window.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::VecDeque;
@@ -33,53 +38,54 @@ use crate::peer_cert;
 use crate::telemetry::stats::{ClusterStat, ClusterStats};
 use crate::tls;
 
-/// Envoy's default for connections to upstreams.
+/// Envoy's default idle timeout for upstream connections.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
-/// Streams on one HTTP/2 connection where the upstream names no limit (RFC 9113 recommends at least 100).
+/// Maximum number of concurrent streams on an HTTP/2 connection if the upstream advertises no lower limit. RFC 9113
+/// recommends at least 100.
 const MAX_STREAMS: u32 = 1024;
 
-/// Why there is no connection.
+/// The reason that no connection could be acquired.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum PoolError {
-    /// A limit refused.
+    /// A circuit breaker rejected the request.
     #[error("overflow")]
     Overflow,
     /// Connecting failed.
     #[error("{0}")]
     Connect(String),
-    /// Connecting took too long.
+    /// The connect timeout expired.
     #[error("connection timeout")]
     Timeout,
 }
 
-/// What a pool connects with.
+/// Settings for opening connections to one host.
 pub struct Dialer {
-    /// The network.
+    /// Network implementation.
     pub net: Rc<dyn Net>,
-    /// Where to.
+    /// Address of the upstream host.
     pub address: SocketAddr,
-    /// The local end to keep.
+    /// Source address to bind.
     pub source: Option<SocketAddr>,
-    /// TLS and the name to send.
+    /// TLS connector and the SNI to send.
     pub tls: Option<(
         tokio_rustls::TlsConnector,
         rustls::pki_types::ServerName<'static>,
     )>,
-    /// The URI that the server's certificate must be for; none is a matter of TLS alone.
+    /// URI SAN that the server's certificate must contain. With `None`, only the TLS configuration's own checks apply.
     pub identity: Option<Arc<str>>,
-    /// How long all of it may take.
+    /// Connect timeout, including the TLS handshake.
     pub timeout: Duration,
-    /// TCP keep-alive.
+    /// TCP keepalive settings.
     pub keepalive: Option<TcpKeepalive>,
-    /// What is sent before anything else: the PROXY protocol's header.
+    /// PROXY protocol header to send before any other data.
     pub proxy_header: Option<Vec<u8>>,
 }
 
 impl Dialer {
-    /// Connects. Tells whether ALPN chose HTTP/2.
+    /// Opens a connection. The boolean is true if ALPN selected HTTP/2, and `None` if it selected no HTTP version.
     ///
     /// # Errors
-    /// When it fails or takes too long.
+    /// Fails if connecting or the TLS handshake fails or times out.
     pub async fn dial(&self) -> Result<(Stream, Option<bool>), PoolError> {
         let dialing = async {
             let options = ConnectOptions {
@@ -119,7 +125,7 @@ impl Dialer {
     }
 }
 
-/// The reason in Envoy's words.
+/// Formats a connect error as Envoy's transport failure reason.
 fn failure_reason(error: &io::Error, tls: bool) -> String {
     let reason = match error.kind() {
         io::ErrorKind::ConnectionRefused => "Connection refused",
@@ -132,15 +138,15 @@ fn failure_reason(error: &io::Error, tls: bool) -> String {
     format!("delayed connect error: {reason}")
 }
 
-/// A connection to use for one request.
+/// A connection that is leased to one request.
 pub enum Lease {
-    /// HTTP/1.1: exclusively. The response gives it back.
+    /// An HTTP/1.1 connection, held exclusively. The response body returns it to the pool.
     Http1(Box<h1::client::Connection>),
-    /// HTTP/2: a stream on it.
+    /// One stream on a shared HTTP/2 connection.
     Http2(h2::Sender, StreamSlot),
 }
 
-/// A stream's place on an HTTP/2 connection.
+/// Guard that counts one stream on an HTTP/2 connection.
 pub struct StreamSlot(Rc<Usage>);
 
 impl StreamSlot {
@@ -156,7 +162,7 @@ impl Drop for StreamSlot {
         self.0.streams.set(self.0.streams.get().saturating_sub(1));
         self.0.idle_since.set(Instant::now());
         if self.0.saturated.take() {
-            // The connection's task offers the slot, after this request has released its other limits.
+            // The connection's task offers the slot, after this request has released its circuit breaker permits.
             self.0.freed.set(true);
             if let Some(task) = self.0.task.get() {
                 task.wake_by_ref();
@@ -165,11 +171,11 @@ impl Drop for StreamSlot {
     }
 }
 
-/// Whether a request may be put on a stalled HTTP/2 connection, which can still carry requests without a body.
+/// Policy for stalled HTTP/2 connections, which can still carry requests without a body.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stalled {
     Avoid,
-    /// The cluster's limits allow no other connection.
+    /// Use stalled connections too, because the circuit breaker allows no new one.
     Accept,
 }
 
@@ -178,16 +184,16 @@ struct Multiplexed {
     usage: Rc<Usage>,
 }
 
-/// What an HTTP/2 connection carries.
+/// Usage of one HTTP/2 connection.
 struct Usage {
     created: Instant,
     streams: Cell<u32>,
     requests: Cell<u64>,
     idle_since: Cell<Instant>,
     closed: Cell<bool>,
-    /// A request found no free stream on this connection and may be waiting for one.
+    /// True if a request found no free stream on this connection and may be waiting for one.
     saturated: Cell<bool>,
-    /// A stream has ended since the connection was saturated.
+    /// True if a stream has ended since the connection was saturated.
     freed: Cell<bool>,
     /// Wakes the task that drives the connection.
     task: OnceCell<Waker>,
@@ -198,7 +204,7 @@ struct Idle {
     since: Instant,
 }
 
-/// What a connection occupies while it lives.
+/// Holds a connection's circuit breaker permit and gauges for its lifetime.
 struct ConnectionGuard {
     pool: Weak<HostPool>,
     stats: Arc<ClusterStats>,
@@ -214,7 +220,7 @@ impl Drop for ConnectionGuard {
             if self.opened {
                 pool.open.set(pool.open.get().saturating_sub(1));
             }
-            // Its limit is free from here on: who waits may get a connection of his own.
+            // Release the permit first, so that a pending request can open a new connection.
             self.limits = None;
             pool.connect_for_pending();
         }
@@ -226,14 +232,14 @@ struct PendingRequest {
     limit: WaitingLimit,
 }
 
-/// The connections to one host.
+/// The connection pool for one host.
 pub struct HostPool {
-    /// How to connect: another when certificates have changed.
+    /// Settings for new connections. They are replaced when certificates are rotated.
     dialer: RefCell<Rc<Dialer>>,
-    /// The host.
+    /// The upstream host.
     pub host: Arc<Host>,
     stats: Arc<ClusterStats>,
-    /// The newest state of the cluster that a request came with.
+    /// The cluster state that the most recent request supplied.
     cluster: RefCell<Arc<ClusterState>>,
     priority: Priority,
     http2: Option<bool>,
@@ -256,7 +262,7 @@ pub struct HostPool {
 }
 
 impl HostPool {
-    /// A pool without connections. `http2` says which HTTP; none lets ALPN choose.
+    /// Creates an empty pool. `http2` selects the HTTP version, and `None` leaves it to ALPN.
     #[must_use]
     pub fn new(
         cluster: Arc<ClusterState>,
@@ -301,29 +307,30 @@ impl HostPool {
         pool
     }
 
-    /// The newest state of the cluster that a request came with.
+    /// Returns the cluster state that the most recent request supplied.
     #[must_use]
     pub fn cluster(&self) -> Arc<ClusterState> {
         self.cluster.borrow().clone()
     }
 
-    /// How it connects now.
+    /// Returns the current settings for new connections.
     #[must_use]
     pub fn dialer(&self) -> Rc<Dialer> {
         self.dialer.borrow().clone()
     }
 
-    /// New connections are made in this way; those that are open stay.
+    /// Replaces the settings for new connections. Open connections are unaffected.
     pub fn set_dialer(&self, dialer: Dialer) {
         *self.dialer.borrow_mut() = Rc::new(dialer);
     }
 
-    /// Whether a connection has lasted as long as it may.
+    /// Returns true if a connection has reached `max_connection_duration`.
     fn is_expired(&self, created: Instant) -> bool {
         self.max_age.is_some_and(|max| created.elapsed() >= max)
     }
 
-    /// Closes what is idle, and everything else when it is done: the host is gone, or the cluster changed.
+    /// Drains the pool after its host was removed or its cluster changed. Idle connections close immediately, and the
+    /// others when their requests finish.
     pub fn retire(&self) {
         self.retired.set(true);
         self.idle.borrow_mut().clear();
@@ -333,16 +340,16 @@ impl HostPool {
         }
     }
 
-    /// Whether nothing is open and nobody waits.
+    /// Returns true if the pool has no connections and no pending requests.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.open.get() == 0 && self.connecting.get() == 0 && self.pending.borrow().is_empty()
     }
 
-    /// A connection for one request, with the request's own place under the cluster's limits.
+    /// Acquires a connection and a circuit breaker permit for one request.
     ///
     /// # Errors
-    /// When a limit refuses or connecting fails.
+    /// Fails if a circuit breaker rejects the request or connecting fails.
     pub async fn acquire(
         self: &Rc<Self>,
         cluster: &Arc<ClusterState>,
@@ -375,7 +382,7 @@ impl HostPool {
         }
     }
 
-    /// The same without waiting: none where no connection is ready.
+    /// Acquires a connection without waiting. Returns `None` if no connection is ready.
     pub fn acquire_ready(
         &self,
         cluster: &Arc<ClusterState>,
@@ -397,7 +404,7 @@ impl HostPool {
 
     fn view(&self) -> PoolView {
         let connecting = self.connecting.get();
-        // One HTTP/2 connection serves all that wait.
+        // One HTTP/2 connection can serve many pending requests.
         let capacity = if self.http2 == Some(true) {
             connecting.saturating_mul(self.expected_streams.get())
         } else {
@@ -411,11 +418,11 @@ impl HostPool {
         }
     }
 
-    /// A connection that is ready now.
+    /// Returns a lease on a connection that is ready for use.
     fn ready(&self) -> Option<Lease> {
         if self.http2 != Some(true) {
             loop {
-                // Dropped without the borrow: a connection's end may start another.
+                // Release the borrow before dropping a connection, because closing one may open another.
                 let Some(idle) = self.idle.borrow_mut().pop() else {
                     break;
                 };
@@ -432,7 +439,7 @@ impl HostPool {
 
     fn stream(&self, stalled: Stalled) -> Option<Lease> {
         let mut shared = self.multiplexed.borrow_mut();
-        // One that is old closes with its last stream.
+        // An expired connection is removed from the pool and closes after its last stream.
         shared.retain(|one| {
             one.sender.is_open() && !one.usage.closed.get() && !self.is_expired(one.usage.created)
         });
@@ -450,7 +457,7 @@ impl HostPool {
         let lease = Lease::Http2(one.sender.clone(), StreamSlot::new(&one.usage));
         let requests = one.usage.requests.get();
         if self.max_requests.is_some_and(|max| requests >= max) {
-            // It closes with its last stream.
+            // The connection closes after its last stream.
             self.stats.add(ClusterStat::ConnectionMaxRequests);
             shared.remove(at);
         }
@@ -472,7 +479,7 @@ impl HostPool {
         tokio::task::spawn_local(connect(this, guard));
     }
 
-    /// Starts connections for those that wait, as the limits allow.
+    /// Opens connections for pending requests, as far as the circuit breaker allows.
     fn connect_for_pending(&self) {
         while !self.pending.borrow().is_empty() {
             let cluster = self.cluster();
@@ -493,7 +500,7 @@ impl HostPool {
         }
     }
 
-    /// Gives a connection to whoever waits longest, or keeps it.
+    /// Gives a connection to the oldest pending request, or adds it to the idle list.
     fn put_back(&self, mut connection: Box<h1::client::Connection>) {
         if self
             .max_requests
@@ -519,7 +526,7 @@ impl HostPool {
             };
             match next.sender.send(Ok((Lease::Http1(connection), permit))) {
                 Ok(()) => {
-                    // As Envoy does: those that still wait may have a connection of their own by now.
+                    // As in Envoy, check whether the remaining pending requests may open a connection.
                     self.connect_for_pending();
                     return;
                 }
@@ -527,11 +534,11 @@ impl HostPool {
                 Err(_) => return,
             }
         }
-        // Who waited when the pool was retired is served still; nobody comes any more.
+        // A retired pool still serves its pending requests, but gets no new ones and keeps no idle connections.
         if self.retired.get() {
             return;
         }
-        // Whoever watches is woken by what the upstream does.
+        // Register the watcher task's waker, so that it wakes when the upstream closes the connection or sends data.
         let watcher = self.watcher.borrow();
         let waker = watcher.as_ref().unwrap_or(Waker::noop());
         if connection
@@ -581,7 +588,7 @@ impl h1::client::Recycler for HostPool {
     }
 }
 
-/// Takes a request that gave up out of the queue, and its place in the limit with it.
+/// Guard that removes a cancelled request from the queue and releases its pending-request permit.
 struct PendingGuard<'a> {
     pool: &'a HostPool,
     receiver: oneshot::Receiver<Result<(Lease, Permit), PoolError>>,
@@ -590,7 +597,7 @@ struct PendingGuard<'a> {
 impl Drop for PendingGuard<'_> {
     fn drop(&mut self) {
         self.receiver.close();
-        // Given, but not taken any more.
+        // A connection was delivered after the request was cancelled, so return it to the pool.
         if let Ok(Ok((Lease::Http1(connection), _))) = self.receiver.try_recv() {
             self.pool.put_back(connection);
         }
@@ -620,7 +627,8 @@ async fn connect(pool: Rc<HostPool>, mut guard: ConnectionGuard) {
             if error == PoolError::Timeout {
                 upstream::ClusterStats::inc(&stats.upstream_cx_connect_timeout);
             }
-            // Those that wait are told before the freed limit makes another attempt for them.
+            // Fail the pending requests first. Otherwise, releasing the permit would start another connection attempt
+            // for them.
             pool.fail_pending(&error);
             drop(guard);
             return;
@@ -716,7 +724,7 @@ async fn drive(
     usage.closed.set(true);
 }
 
-/// Watches the idle connections of a pool: those that the upstream closes and those that are idle for too long go.
+/// Monitors a pool's idle connections and drops those that the upstream has closed or that have timed out.
 async fn watch_idle(pool: Weak<HostPool>) {
     let mut deadline = Deadline::new();
     std::future::poll_fn(move |context| {
@@ -754,12 +762,12 @@ async fn watch_idle(pool: Weak<HostPool>) {
                             Some(aged.map_or(timed_out, |aged| timed_out.min(aged)))
                         })
                         .or_else(|| {
-                            // Nothing is idle: look again when something may be.
+                            // No connection is idle. Check again after one idle timeout.
                             pool.idle_timeout.map(|timeout| now + timeout)
                         }),
                 );
             }
-            // Dropped without the borrow: a connection's end may start another.
+            // Release the borrow before dropping connections, because closing one may open another.
             drop(removed);
             if deadline.poll(context).is_pending() {
                 return Poll::Pending;

@@ -1,24 +1,24 @@
-//! The PROXY protocol's header, by which an upstream is told whose connection it really serves.
+//! PROXY protocol (versions 1 and 2) header, which passes the original client's addresses to an upstream.
 
 use std::net::{IpAddr, SocketAddr};
 
-/// What a header of version 2 begins with.
+/// Signature that starts a version 2 header.
 const SIGNATURE: &[u8; 12] = b"\r\n\r\n\0\r\nQUIT\n";
-/// Version 2, a connection of our own.
+/// Version 2 with the LOCAL command: a connection that the proxy originates.
 const LOCAL: u8 = 0x20;
-/// Version 2, a client's connection.
+/// Version 2 with the PROXY command: a connection on behalf of a client.
 const PROXY: u8 = 0x21;
 const TCP_OVER_IPV4: u8 = 0x11;
 const TCP_OVER_IPV6: u8 = 0x21;
 
-/// A client's connection: from where, and to where it was meant to go.
+/// The source and original destination of a downstream connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ConnectionAddresses {
     pub peer: SocketAddr,
     pub destination: SocketAddr,
 }
 
-/// The header in version 1 or 2; without a client it says that the proxy speaks for itself.
+/// Builds a version 1 or 2 header. Without a client, the header marks the connection as the proxy's own.
 pub fn header(version: u8, client: Option<ConnectionAddresses>) -> Vec<u8> {
     let both = client.map(|it| (it.peer, it.destination));
     let both = both.filter(|(from, to)| from.is_ipv4() == to.is_ipv4());
@@ -56,7 +56,7 @@ pub fn header(version: u8, client: Option<ConnectionAddresses>) -> Vec<u8> {
         false => TCP_OVER_IPV6,
     };
     header.extend([PROXY, family]);
-    // Two addresses and two ports: 36 bytes at most.
+    // Two addresses and two ports take at most 36 bytes.
     header.extend([0, u8::try_from(addresses.len()).unwrap_or(0)]);
     header.extend(addresses);
     header

@@ -1,4 +1,4 @@
-//! Asks the global rate limit service (envoy.service.ratelimit.v3).
+//! Client for the global rate limit service (`envoy.service.ratelimit.v3`).
 
 use std::rc::Rc;
 
@@ -19,7 +19,7 @@ use crate::worker::Worker;
 
 const PATH: &str = "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
 
-/// Asks. The exchange limits the time.
+/// Queries the rate limit service. The exchange enforces the timeout.
 pub fn check(worker: &Rc<Worker>, query: RateLimitQuery) -> Local<'static, RateLimitVerdict> {
     let worker = worker.clone();
     Box::pin(async move {

@@ -1,5 +1,5 @@
-//! A request's body that may have to be sent again: recorded while the first attempt streams it, up to a limit. Over
-//! the limit the recording is dropped and the request is not retried, as Envoy does.
+//! Request body buffering for retries. The body is recorded, up to a limit, while the first attempt streams it. As in
+//! Envoy, a body over the limit is discarded and the request is not retried.
 
 use std::cell::RefCell;
 use std::pin::Pin;
@@ -13,7 +13,7 @@ use http_body::{Body as _, Frame, SizeHint};
 use crate::body::Body;
 use crate::h1::BodyError;
 
-/// Envoy's default of per_connection_buffer_limit_bytes, which bounds what a retry may need.
+/// Maximum size of a recorded body. This is Envoy's default `per_connection_buffer_limit_bytes`.
 pub const MAX_RECORDED_BYTES: usize = 1024 * 1024;
 
 struct Recording {
@@ -22,31 +22,31 @@ struct Recording {
     bytes: usize,
     limit: usize,
     recording: bool,
-    /// An attempt has been given the body.
+    /// True once the body has been given to an attempt.
     replayed: bool,
     trailers: Option<HeaderMap>,
     complete: bool,
     failed: Option<BodyError>,
-    /// Who wants to know that it is complete, or too large.
+    /// Task to wake when the body completes or exceeds the limit.
     watcher: Option<Waker>,
 }
 
-/// How a body's arrival stands.
+/// Progress of an incoming request body.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BodyProgress {
-    /// So many bytes came.
+    /// Number of bytes received.
     pub bytes: u64,
-    /// All of it came.
+    /// True if the whole body has been received.
     pub complete: bool,
-    /// It is more than may be kept.
+    /// True if the body exceeds the buffer limit.
     pub overflowed: bool,
 }
 
-/// The recording of one request's body.
+/// Records one request body so that it can be replayed.
 #[derive(Clone)]
 pub struct Recorder(Rc<RefCell<Recording>>);
 
-/// The body of one attempt.
+/// The request body as read by one attempt.
 pub struct Replay {
     recorder: Recorder,
     at: usize,
@@ -72,7 +72,8 @@ impl Recorder {
         })))
     }
 
-    /// The body for an attempt, from the start. Only the newest may be read once the recording was dropped.
+    /// Returns the body for a new attempt, from its start. Once the recording has been discarded, only the most recent
+    /// replay may be read.
     #[must_use]
     pub fn replay(&self) -> Replay {
         self.0.borrow_mut().replayed = true;
@@ -83,9 +84,9 @@ impl Recorder {
         }
     }
 
-    /// How its arrival stands. The task is woken when it becomes complete, or too large to keep. While no attempt
-    /// reads it, it is read here: a request that waits for a connection has come in full all the same, and its time
-    /// runs from then on.
+    /// Returns the body's progress, and wakes the task when the body completes or overflows. While no attempt is
+    /// reading the body, this reads it, so that a request that is waiting for a connection still completes and its
+    /// timeout starts.
     #[must_use]
     pub fn progress(&self, context: &mut Context<'_>) -> BodyProgress {
         let unread = Rc::strong_count(&self.0) == 1;
@@ -104,12 +105,12 @@ impl Recorder {
         recording.progress()
     }
 
-    /// Stops recording: there will be no other attempt.
+    /// Stops recording, because there will be no further attempt.
     pub fn stop_recording(&self) {
         self.0.borrow_mut().recording = false;
     }
 
-    /// Keeps at least so much, unless it has given up already.
+    /// Raises the buffer limit to at least `bytes`, unless recording has already stopped.
     pub fn raise_limit(&self, bytes: usize) {
         let mut recording = self.0.borrow_mut();
         if recording.recording {
@@ -117,7 +118,7 @@ impl Recorder {
         }
     }
 
-    /// What has come, up to so many bytes. Only before any attempt.
+    /// Returns up to `bytes` of the recorded body. Valid only before the first attempt.
     #[must_use]
     pub fn prefix(&self, bytes: usize) -> Bytes {
         self.0
@@ -130,7 +131,7 @@ impl Recorder {
             .collect()
     }
 
-    /// A copy of the whole body, if it was recorded.
+    /// Returns a copy of the complete body, if it was recorded.
     #[must_use]
     pub fn copy(&self) -> Option<Bytes> {
         let recording = self.0.borrow();
@@ -148,7 +149,8 @@ impl Recorder {
     }
 }
 
-/// Room for the next piece of a body that an earlier attempt has read: over the limit, what was read would be lost.
+/// Headroom required before reading ahead in a body that an attempt has already consumed. A chunk that exceeded the
+/// limit would be lost.
 const READ_AHEAD_HEADROOM_BYTES: usize = 64 * 1024;
 
 impl Recording {
@@ -193,7 +195,7 @@ impl Recording {
                     self.bytes += data.len();
                     if self.bytes > self.limit && self.recording {
                         self.recording = false;
-                        // What nobody has read yet is still to be sent once.
+                        // Data that no attempt has read yet must still be sent once.
                         if self.replayed {
                             self.chunks = Vec::new();
                         } else {

@@ -1,4 +1,4 @@
-//! What the workers share: the configuration in force with the state that decisions keep, secrets, statistics.
+//! State shared by all workers: the active configuration with its load balancing state, secrets and statistics.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -21,61 +21,61 @@ use crate::telemetry::reporting::Reports;
 use crate::telemetry::stats::Registry;
 use crate::tls::Secrets;
 
-/// Clusters whose hosts are names, as they were resolved.
+/// Resolved endpoints of DNS clusters.
 #[derive(Debug, Default)]
 struct Resolutions(BTreeMap<Arc<str>, Arc<Endpoints>>);
 
 #[derive(Debug, Default)]
 struct Configuration {
-    /// As it came.
+    /// The configuration as received, before DNS resolution.
     raw: Snapshot,
     resolutions: Resolutions,
 }
 
-/// What is known of the control plane.
+/// Status of the xDS connection to the control plane.
 #[derive(Clone, Debug, Default)]
 pub struct ControlPlane {
-    /// The server that gives configuration now.
+    /// The currently connected server.
     pub server: Option<String>,
-    /// The newest version of each kind that was taken.
+    /// The last accepted version of each resource type.
     pub versions: BTreeMap<&'static str, String>,
-    /// Responses that were taken.
+    /// Number of responses that were ACKed.
     pub accepted: u64,
-    /// Responses that were refused.
+    /// Number of responses that were NACKed.
     pub rejected: u64,
-    /// Why the last one was.
+    /// Reason for the last NACK.
     pub last_rejection: Option<String>,
-    /// Streams that broke.
+    /// Number of times that the xDS stream was lost.
     pub disconnects: u64,
 }
 
-/// What the workers share.
+/// State shared by all workers of a proxy.
 pub struct Shared {
     start: Instant,
     start_unix_nanos: AtomicU64,
     live: watch::Sender<Arc<LiveConfig>>,
     configuration: Mutex<Configuration>,
     secrets: watch::Sender<(u64, Arc<Secrets>)>,
-    /// The same number, for whoever only looks whether it has changed.
+    /// Copy of the secrets' generation, for lock-free change detection.
     secrets_generation: AtomicU64,
     rng: Mutex<ChaCha8Rng>,
     connections: AtomicU64,
     /// Envoy's statistics.
     pub registry: Registry,
-    /// What the cluster's servers are told.
+    /// Telemetry that is reported to the cluster's servers.
     pub reports: Reports,
     metrics: Mutex<Vec<Arc<Metrics>>>,
-    /// Who we are.
+    /// Metadata of the proxy's own workload.
     pub peer: Arc<Peer>,
-    /// The same, as the client's proxy tells the server's; none where we are nobody.
+    /// The workload metadata as a peer metadata header. `None` if the proxy has no workload.
     pub peer_header: Option<HeaderValue>,
-    /// The cluster that our workload belongs to, for rate limits.
+    /// The workload's service cluster name, used in rate limit descriptors.
     pub service_cluster: String,
-    /// Our workload's address, by which clients beside it are known to others; unknown to a static proxy.
+    /// The workload's IP address, which identifies local clients to upstreams. Unset for a static proxy.
     pub node_address: OnceLock<IpAddr>,
-    /// The machine's name, for logs.
+    /// Host name, for access logs.
     pub hostname: Option<String>,
-    /// Faults under way.
+    /// Injected faults that are in progress.
     pub faults: Arc<ActiveFaults>,
     control_plane: Mutex<ControlPlane>,
     configured: AtomicBool,
@@ -90,7 +90,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Shared {
-    /// Without configuration. `seed` decides every draw; `unix_nanos` is the time now.
+    /// Creates the state with an empty configuration. `seed` determines all random values, and `unix_nanos` is the
+    /// current wall-clock time.
     #[must_use]
     pub fn new(peer: Peer, seed: u64, unix_nanos: u64) -> Arc<Self> {
         Arc::new(Self {
@@ -122,13 +123,13 @@ impl Shared {
         })
     }
 
-    /// The time as decisions see it.
+    /// Returns the current monotonic time, as used by the core.
     #[must_use]
     pub fn now(&self) -> Nanos {
         self.at(Instant::now())
     }
 
-    /// A point in time as decisions see it.
+    /// Converts an `Instant` to the core's monotonic time.
     #[must_use]
     pub fn at(&self, instant: Instant) -> Nanos {
         Nanos(
@@ -137,19 +138,19 @@ impl Shared {
         )
     }
 
-    /// The point in time that decisions call so.
+    /// Converts the core's monotonic time to an `Instant`.
     #[must_use]
     pub fn instant(&self, at: Nanos) -> Instant {
         self.start + std::time::Duration::from_nanos(at.0)
     }
 
-    /// Nanoseconds since 1970 at a point in time.
+    /// Converts an `Instant` to nanoseconds since the Unix epoch.
     #[must_use]
     pub fn unix_nanos(&self, instant: Instant) -> u64 {
         self.unix_nanos_at(self.at(instant))
     }
 
-    /// The same at a time as decisions see it.
+    /// Converts the core's monotonic time to nanoseconds since the Unix epoch.
     #[must_use]
     pub fn unix_nanos_at(&self, at: Nanos) -> u64 {
         self.start_unix_nanos
@@ -157,69 +158,69 @@ impl Shared {
             .saturating_add(at.0)
     }
 
-    /// Follows a clock that was set: tokens end by it.
+    /// Resynchronizes with the wall clock, on which JWT expiry depends.
     pub fn set_clock(&self, unix_nanos: u64) {
         self.start_unix_nanos
             .store(unix_nanos.saturating_sub(self.now().0), Ordering::Relaxed);
     }
 
-    /// 64 random bits.
+    /// Returns a random `u64`.
     #[must_use]
     pub fn random_u64(&self) -> u64 {
         lock(&self.rng).next_u64()
     }
 
-    /// A seed for a worker.
+    /// Returns a seed for a worker's random number generator.
     #[must_use]
     pub fn seed(&self) -> u64 {
         self.random_u64()
     }
 
-    /// The number of the next connection.
+    /// Allocates a connection ID.
     #[must_use]
     pub fn next_connection(&self) -> u64 {
         self.connections.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// The configuration in force, to wait for the next.
+    /// Subscribes to changes of the active configuration.
     #[must_use]
     pub fn subscribe(&self) -> watch::Receiver<Arc<LiveConfig>> {
         self.live.subscribe()
     }
 
-    /// The configuration in force.
+    /// Returns the active configuration.
     #[must_use]
     pub fn live(&self) -> Arc<LiveConfig> {
         self.live.borrow().clone()
     }
 
-    /// The configuration as it came.
+    /// Returns the configuration as received, before DNS resolution.
     #[must_use]
     pub fn snapshot(&self) -> Snapshot {
         lock(&self.configuration).raw.clone()
     }
 
-    /// Whether there is something to listen for.
+    /// Returns true if the configuration has at least one listener.
     #[must_use]
     pub fn has_listeners(&self) -> bool {
         !lock(&self.configuration).raw.listeners.is_empty()
     }
 
-    /// Puts a change in force.
+    /// Applies an incremental configuration update.
     pub fn publish(&self, update: &Update) {
         let mut configuration = lock(&self.configuration);
         configuration.raw = configuration.raw.with(update);
         self.activate(&mut configuration);
     }
 
-    /// Puts a whole configuration in force.
+    /// Replaces the entire configuration.
     pub fn replace(&self, snapshot: Snapshot) {
         let mut configuration = lock(&self.configuration);
         configuration.raw = snapshot;
         self.activate(&mut configuration);
     }
 
-    /// Takes what the names of a cluster resolved to.
+    /// Applies the endpoints that a DNS cluster resolved to.
     pub fn resolved(&self, cluster: &Arc<Cluster>, endpoints: Endpoints) {
         let mut configuration = lock(&self.configuration);
         if !configuration.raw.clusters.contains_key(&cluster.name) {
@@ -243,8 +244,8 @@ impl Shared {
                 .is_some_and(|one| crate::dns::is_dns_cluster(one))
         });
         let mut update = Update::default();
-        // Under the cluster's name, where the decisions look for them; a changed cluster keeps its hosts
-        // until its names are resolved anew.
+        // Store the endpoints under the cluster's name, where the core looks them up. A changed cluster keeps its hosts
+        // until its names are resolved again.
         for (name, endpoints) in &resolutions.0 {
             let endpoints = Some(endpoints.clone());
             update.endpoints.push((name.clone(), endpoints));
@@ -261,7 +262,7 @@ impl Shared {
         tracing::debug!(generation, "applied configuration");
     }
 
-    /// Takes secrets.
+    /// Replaces the secrets.
     pub fn set_secrets(&self, secrets: &Secrets) {
         self.secrets.send_if_modified(|current| {
             let changed = *current.1 != *secrets;
@@ -273,25 +274,25 @@ impl Shared {
         });
     }
 
-    /// The secrets, to wait for the next.
+    /// Subscribes to changes of the secrets.
     #[must_use]
     pub fn subscribe_secrets(&self) -> watch::Receiver<(u64, Arc<Secrets>)> {
         self.secrets.subscribe()
     }
 
-    /// Rises with every change of secrets.
+    /// Returns a counter that increases whenever the secrets change.
     #[must_use]
     pub fn secrets_generation(&self) -> u64 {
         self.secrets_generation.load(Ordering::Acquire)
     }
 
-    /// Secrets with a number that rises with every change.
+    /// Returns the generation of the secrets and the secrets themselves.
     #[must_use]
     pub fn secrets(&self) -> (u64, Arc<Secrets>) {
         self.secrets.borrow().clone()
     }
 
-    /// A new worker's metrics.
+    /// Creates and registers the metrics of a new worker.
     #[must_use]
     pub fn new_metrics(&self) -> Arc<Metrics> {
         let metrics = Arc::new(Metrics::default());
@@ -299,7 +300,7 @@ impl Shared {
         metrics
     }
 
-    /// Istio's metrics of all workers.
+    /// Returns the Istio metrics, merged across all workers.
     #[must_use]
     pub fn istio(&self) -> BTreeMap<Labels, Series> {
         let mut all = BTreeMap::new();
@@ -309,7 +310,7 @@ impl Shared {
         all
     }
 
-    /// What is known of the control plane.
+    /// Returns the status of the xDS connection.
     #[must_use]
     pub fn control_plane(&self) -> ControlPlane {
         lock(&self.control_plane).clone()
@@ -341,7 +342,7 @@ impl Shared {
         }
     }
 
-    /// The configuration is complete for the first time.
+    /// Marks the initial configuration as complete.
     pub fn configured(&self) {
         self.configured.store(true, Ordering::Release);
     }
@@ -354,7 +355,8 @@ impl Shared {
         self.workers_listening.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// Whether it is configured, listens where there is anything to listen for, and is not going away.
+    /// Returns true if the proxy is configured, is not draining, and every worker has applied its listeners, if there
+    /// are any.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         let workers = self.workers.load(Ordering::Acquire);
@@ -364,7 +366,7 @@ impl Shared {
             && !self.draining.load(Ordering::Acquire)
     }
 
-    /// Says that it is going away.
+    /// Marks the proxy as draining, which fails its readiness probe.
     pub fn drain(&self) {
         self.draining.store(true, Ordering::Release);
     }
@@ -377,7 +379,7 @@ impl Shared {
         self.active.fetch_sub(1, Ordering::AcqRel);
     }
 
-    /// Connections of clients.
+    /// Returns the number of open downstream connections.
     #[must_use]
     pub fn active_connections(&self) -> u64 {
         self.active.load(Ordering::Acquire)

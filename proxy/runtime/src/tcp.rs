@@ -1,4 +1,4 @@
-//! The TCP proxy: a host, a connection to it, and bytes both ways.
+//! TCP proxy filter: selects an upstream host, connects to it and relays bytes in both directions.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use crate::telemetry::stats::{ClusterStat, ClusterStats, TcpStat, TcpStats};
 use crate::tunnel::{self, Side};
 use crate::worker::{self, Worker};
 
-/// How often bytes in flight are added to the metrics of a connection that lasts (Istio reports every 5 s).
+/// Interval at which a long-lived connection's byte counts are added to the metrics. Istio also reports every 5 s.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 struct Counter {
@@ -72,7 +72,7 @@ impl tunnel::ByteCounter for Counter {
     }
 }
 
-/// A cluster by weight, drawn once a connection.
+/// Selects the cluster for a connection, randomly by weight if there are weighted clusters.
 fn cluster_name<'a>(worker: &Worker, proxy: &'a TcpProxy) -> &'a Arc<str> {
     let total: u64 = proxy.weighted.iter().map(|one| u64::from(one.weight)).sum();
     if total == 0 {
@@ -92,7 +92,7 @@ fn cluster_name<'a>(worker: &Worker, proxy: &'a TcpProxy) -> &'a Arc<str> {
 struct Connected {
     stream: Stream,
     host: Arc<Host>,
-    /// Who it has shown to be.
+    /// The upstream's verified identity.
     identity: Option<Arc<str>>,
     _token: Permit,
     _open: Option<OpenConnection>,
@@ -190,7 +190,7 @@ async fn connect(
     }
 }
 
-/// The hash of the source address, where the policy asks for one.
+/// Returns the hash of the source IP, if the hash policy uses it.
 fn hash(proxy: &TcpProxy, downstream: &Downstream) -> Option<u64> {
     let by_source = proxy
         .hash_policy
@@ -215,7 +215,7 @@ impl Drop for ActiveConnection {
     }
 }
 
-/// Serves one connection until it ends.
+/// Proxies one connection until it ends.
 pub async fn serve(
     worker: &Rc<Worker>,
     downstream: Downstream,
@@ -327,7 +327,7 @@ pub async fn serve(
     worker.access_log.log(&proxy.access_logs, &facts);
 }
 
-/// What the log tells of every connection.
+/// Returns the access log fields that every connection has.
 fn base_facts<'a>(worker: &Worker, downstream: &'a Downstream, begin: Instant) -> StreamInfo<'a> {
     StreamInfo {
         start_unix_nanos: worker.shared.unix_nanos(begin),
@@ -343,7 +343,7 @@ fn base_facts<'a>(worker: &Worker, downstream: &'a Downstream, begin: Instant) -
     }
 }
 
-/// Notes a connection that was refused before it was served.
+/// Writes the access log entry for a connection that authorization denied.
 pub fn log_denied(worker: &Worker, downstream: &Downstream, proxy: &TcpProxy, details: &str) {
     let facts = StreamInfo {
         connection_termination_details: Some(details),

@@ -1,5 +1,5 @@
-//! What the proxy tells about its traffic: Envoy's statistics by Envoy's names, Istio's metrics by Istio's, access
-//! logs, spans for collectors, and reports for the cluster's servers.
+//! Telemetry: Envoy statistics and Istio metrics under their upstream names, access logs, trace spans, and reports to
+//! the cluster's servers.
 
 pub mod access_log;
 pub mod istio;

@@ -1,4 +1,5 @@
-//! TLS towards clients and upstreams, on rustls with ring: sessions made of the configuration and of secrets.
+//! TLS and mTLS for downstream and upstream connections. Builds rustls (with ring) configurations from xDS TLS contexts
+//! and secrets.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -23,39 +24,39 @@ use trireme_proxy_core::config::{
 
 use crate::peer_cert;
 
-/// A certificate file larger than this is none.
+/// Maximum size of a certificate or key file.
 const MAX_SECRET_BYTES: u64 = 1024 * 1024;
 
-/// Why TLS cannot be set up.
+/// The reason that a TLS configuration cannot be built.
 #[derive(Debug, Error)]
 pub enum TlsError {
-    /// The secret discovery service has not sent it.
+    /// The secret has not been received over SDS.
     #[error("secret {0} has not been received over SDS")]
     Absent(Arc<str>),
     /// A file could not be read.
     #[error("failed to read {file}: {error}")]
     File {
-        /// Which file.
+        /// Path of the file.
         file: Arc<str>,
-        /// Why.
+        /// The I/O error.
         error: io::Error,
     },
-    /// A secret holds no certificate, no key, or a broken one.
+    /// A secret's certificate or key is missing or invalid.
     #[error("{0}")]
     Secret(String),
-    /// rustls refuses.
+    /// rustls rejected the configuration.
     #[error("TLS: {0}")]
     Rustls(#[from] rustls::Error),
 }
 
-/// A secret that discovery sent.
+/// A secret received over SDS.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Secret {
-    /// Certificates, in PEM.
+    /// PEM-encoded certificate chain.
     pub certificate_chain: Arc<[u8]>,
-    /// The private key, in PEM.
+    /// PEM-encoded private key.
     pub private_key: Arc<[u8]>,
-    /// Authorities, in PEM.
+    /// PEM-encoded CA bundle.
     pub trusted_ca: Arc<[u8]>,
 }
 
@@ -124,10 +125,10 @@ fn roots(pem: &[u8]) -> Result<Arc<RootCertStore>, TlsError> {
     Ok(Arc::new(store))
 }
 
-/// Offered by proxies of a mesh to each other.
+/// ALPN protocol that mesh proxies offer to each other.
 pub const MESH_PROTOCOL: &str = "istio";
 
-/// The authorities that distributions install.
+/// Paths at which Linux distributions install the system CA bundle.
 const SYSTEM_ROOTS: &[&str] = &[
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",
@@ -169,16 +170,16 @@ fn alpn(names: &[Arc<str>]) -> Vec<Vec<u8>> {
     names.iter().map(|name| name.as_bytes().to_vec()).collect()
 }
 
-/// What a filter chain ends TLS with.
+/// The TLS termination settings of a filter chain.
 #[derive(Debug)]
 pub struct ServerTls {
-    /// Makes sessions.
+    /// The rustls server configuration.
     pub config: Arc<ServerConfig>,
-    /// URIs that our own certificate is for.
+    /// URI SANs of the proxy's own certificate.
     pub uris: Vec<String>,
 }
 
-/// The suites of TLS 1.2 by OpenSSL's names, which configurations use; those of TLS 1.3 are not chosen from.
+/// TLS 1.2 cipher suites by their OpenSSL names, which configurations use. TLS 1.3 suites are not configurable.
 const SUITES: [(&str, CipherSuite); 6] = [
     (
         "ECDHE-ECDSA-AES256-GCM-SHA384",
@@ -206,7 +207,8 @@ const SUITES: [(&str, CipherSuite); 6] = [
     ),
 ];
 
-/// The cryptography with these suites alone, which may be grouped as `[A|B]`. What is not known is passed over.
+/// Returns a crypto provider that is restricted to the named cipher suites, which may be grouped as `[A|B]`. Unknown
+/// names are ignored.
 fn provider_with_suites(names: &[Arc<str>]) -> Arc<CryptoProvider> {
     if names.is_empty() {
         return provider();
@@ -224,10 +226,10 @@ fn provider_with_suites(names: &[Arc<str>]) -> Arc<CryptoProvider> {
     Arc::new(provider)
 }
 
-/// A session maker for a listener.
+/// Builds the downstream TLS configuration of a filter chain.
 ///
 /// # Errors
-/// When a secret is absent or broken.
+/// Fails if a secret is missing or invalid.
 pub fn server(tls: &DownstreamTls, secrets: &Secrets) -> Result<Arc<ServerTls>, TlsError> {
     let builder = ServerConfig::builder_with_provider(provider_with_suites(&tls.cipher_suites))
         .with_protocol_versions(&versions(tls.min_version, tls.max_version))?;
@@ -270,7 +272,8 @@ pub fn server(tls: &DownstreamTls, secrets: &Secrets) -> Result<Arc<ServerTls>, 
     }))
 }
 
-/// What a peer's certificate has to be beside well signed; each that is empty allows any.
+/// SAN matchers and certificate hashes that a peer certificate must satisfy in addition to chain validation. An empty
+/// list allows any certificate.
 #[derive(Debug)]
 struct CertConstraints {
     san_matchers: Vec<StringMatcher>,
@@ -312,7 +315,7 @@ impl CertConstraints {
     }
 }
 
-/// Why a handshake failed, if it was for the peer's certificate.
+/// Describes a handshake failure that was caused by the client's certificate. Returns `None` for other failures.
 pub fn rejection_reason(error: &io::Error) -> Option<&'static str> {
     use rustls::CertificateError as CertError;
     let cause = match error.get_ref()?.downcast_ref::<rustls::Error>()? {
@@ -339,7 +342,7 @@ pub fn rejection_reason(error: &io::Error) -> Option<&'static str> {
     })
 }
 
-/// Checks a client: its chain, and then what is wanted of it.
+/// Verifies a client's certificate chain and then the SAN and hash constraints.
 #[derive(Debug)]
 struct ClientVerifier {
     inner: Arc<dyn ClientCertVerifier>,
@@ -393,18 +396,18 @@ impl ClientCertVerifier for ClientVerifier {
     }
 }
 
-/// Checks a server as Envoy does: the chain where there are authorities, names only where matchers say so.
+/// Verifies a server as Envoy does: the chain only if a CA bundle is configured, and names only if matchers are.
 #[derive(Debug)]
 struct ServerVerifier {
     roots: Option<Arc<RootCertStore>>,
     constraints: CertConstraints,
-    /// The certificate must be for the name that was sent.
+    /// True if the certificate must be valid for the SNI that was sent.
     verify_sni: bool,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-/// Whether a name in a certificate is one that is wanted. A certificate for `*.example.com` is one for each name with
-/// one label more.
+/// Returns true if a SAN satisfies a matcher. A wildcard SAN such as `*.example.com` matches any name with exactly one
+/// more label.
 fn san_matches(matcher: &StringMatcher, present: &str) -> bool {
     let fold = |text: &str| {
         if matcher.ignore_case {
@@ -482,11 +485,11 @@ impl ServerCertVerifier for ServerVerifier {
     }
 }
 
-/// A session maker for a cluster. `protocols` is offered where the configuration offers none; with `checks_name` the
-/// certificate must be for the name that is sent.
+/// Builds the upstream TLS configuration of a cluster. `protocols` is offered through ALPN if the configuration has no
+/// list of its own. With `verify_sni`, the certificate must be valid for the SNI.
 ///
 /// # Errors
-/// When a secret is absent or broken.
+/// Fails if a secret is missing or invalid.
 pub fn client(
     tls: &UpstreamTls,
     secrets: &Secrets,
@@ -516,7 +519,8 @@ pub fn client(
     };
     let is_mesh = tls.alpn.iter().any(|name| **name == *MESH_PROTOCOL);
     config.alpn_protocols = if tls.alpn.is_empty() || (is_mesh && !protocols.is_empty()) {
-        // The server's proxy is told what is inside before it is agreed on how that is spoken.
+        // List Istio's ALPN values first. They let the server's proxy select a filter chain for the inner protocol
+        // before the HTTP version is negotiated.
         let istio_alpn = protocols
             .iter()
             .filter(|_| is_mesh)
@@ -535,10 +539,10 @@ pub fn client(
     Ok(Arc::new(config))
 }
 
-/// The name to send: the configured one, or the address.
+/// Returns the server name for a connection: the configured SNI, or else the IP address.
 ///
 /// # Errors
-/// When it is no name.
+/// Fails if the SNI is not a valid server name.
 pub fn server_name(
     sni: Option<&str>,
     address: std::net::IpAddr,

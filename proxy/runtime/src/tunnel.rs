@@ -1,5 +1,5 @@
-//! Two connections joined: what arrives on one leaves on the other. Nothing is buffered unless the receiving side is
-//! slower, and then one read at most.
+//! Bidirectional byte relay between two connections. Nothing is buffered unless the receiving side is slower, and then
+//! at most one read.
 
 mod relay;
 
@@ -16,44 +16,45 @@ use crate::deadline::Deadline;
 use crate::net::Stream;
 use crate::poll_coalescing;
 
-/// One read takes at most this much, from a worker's buffer.
+/// Maximum size of one read into the worker's scratch buffer.
 const READ_BYTES: usize = 64 * 1024;
 
-/// A tunnel is busy after so many answers: lending its sockets and taking them back takes eight system calls.
+/// Number of round trips after which a tunnel counts as busy. Handing its sockets to the relay and back costs eight
+/// system calls.
 const BUSY_ROUND_TRIPS: u32 = 8;
 
 thread_local! {
     static SCRATCH: RefCell<Box<[u8]>> = RefCell::new(vec![0_u8; READ_BYTES].into_boxed_slice());
 }
 
-/// One of the two connections.
+/// One of a tunnel's two connections.
 pub struct Side {
-    /// The connection.
+    /// The connection's byte stream.
     pub io: Stream,
-    /// What is to be sent on it before anything else.
+    /// Bytes that must be written to this side before any others.
     pub unsent: Vec<u8>,
 }
 
-/// Why a tunnel ended.
+/// The reason that a tunnel ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// Both sides ended.
+    /// Both sides closed.
     Finished,
     /// The first side failed.
     FirstFailed(io::ErrorKind),
     /// The second side failed.
     SecondFailed(io::ErrorKind),
-    /// Nothing moved for too long.
+    /// The idle timeout expired.
     Idle,
 }
 
-/// Counts what moves.
+/// Receives a tunnel's byte counts.
 pub trait ByteCounter {
-    /// So many bytes went from the first side to the second, and so many back.
+    /// Records bytes relayed from the first side to the second (`forward`) and in the opposite direction (`backward`).
     fn record(&mut self, forward: u64, backward: u64);
 }
 
-/// Counts nothing.
+/// A counter that discards the byte counts.
 pub struct NoopCounter;
 
 impl ByteCounter for NoopCounter {
@@ -72,7 +73,7 @@ enum CopyError {
     Writing(io::ErrorKind),
 }
 
-/// Moves bytes one way until it would wait. Ready when this way has ended.
+/// Copies bytes in one direction until it would block. Returns `Ready` when that direction has ended.
 fn poll_flow(
     context: &mut Context<'_>,
     flow: &mut Flow,
@@ -118,7 +119,7 @@ fn poll_flow(
     }
 }
 
-/// Reads once and writes as much of it as the other side takes; the rest is kept. 0 says that the reading side ended.
+/// Reads once and writes as much as the other side accepts, buffering the rest. Returns 0 at EOF.
 fn poll_copy_once(
     context: &mut Context<'_>,
     from: &mut Stream,
@@ -146,7 +147,7 @@ fn poll_copy_once(
     })
 }
 
-/// Joins two connections until both have ended, one fails, or nothing moved for `idle_timeout`.
+/// Relays between two connections until both close, one fails, or no data moves for `idle_timeout`.
 pub async fn join(
     first: Side,
     second: Side,
@@ -161,7 +162,7 @@ pub async fn join(
         {
             return outcome;
         }
-        // What makes the relay stop may come again at once.
+        // Wait before using the relay again, because whatever stopped it may recur immediately.
         relay_after = Instant::now() + relay::CHECK_INTERVAL;
         (sides, moved) = match Box::pin(relay::lend(sides, count)).await {
             Ok(returned) => returned,
@@ -170,7 +171,8 @@ pub async fn join(
     }
 }
 
-/// Moves bytes until the tunnel ends, or, from `lends_from` on, until the relay would do better. Something `moved` last then.
+/// Copies bytes until the tunnel ends. Returns `None` if, after `relay_after`, the tunnel is busy enough for the relay.
+/// `moved` is the time at which data last moved.
 async fn copy_bidirectional(
     [first, second]: &mut [Side; 2],
     idle_timeout: Option<Duration>,
@@ -181,14 +183,14 @@ async fn copy_bidirectional(
     let (mut forward, mut backward) = (Flow::Open, Flow::Open);
     let mut deadline = Deadline::new();
     deadline.set(idle_timeout.map(|timeout| moved + timeout));
-    // When the first side spoke last, until the second does.
+    // Time of the first side's last message, until the second side responds.
     let mut request_time: Option<Instant> = None;
-    // The relay notices silence after two looks.
+    // The relay needs two check intervals to notice idleness, so it cannot enforce shorter timeouts.
     let timeout_allows_relay =
         idle_timeout.is_none_or(|timeout| timeout >= 2 * relay::CHECK_INTERVAL);
     let mut round_trips = 0;
     std::future::poll_fn(|context| {
-        // Here, not after a message: that one has left the outbox by now.
+        // Check at the start of a poll rather than after a message, so that the message has left the write batch.
         if round_trips >= BUSY_ROUND_TRIPS
             && (forward, backward) == (Flow::Open, Flow::Open)
             && relay::is_eligible(first)

@@ -1,5 +1,5 @@
-//! One worker: a thread with its own listeners, connections and pools. Workers share the configuration, the state that
-//! decisions keep (so that limits and ejections count for the whole process), and statistics.
+//! A worker thread with its own listeners, connections and connection pools. Workers share the configuration, the
+//! statistics and the core's state, so circuit breakers and outlier ejections apply to the whole process.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -34,15 +34,15 @@ use crate::telemetry::spans::Exporter;
 use crate::telemetry::stats::ClusterStats;
 use crate::tls::{self, TlsError};
 
-/// How often pools without connections are looked for.
+/// Interval at which empty connection pools are removed.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
-/// Sessions kept for listeners and clusters; each is made again when it is not there.
+/// Maximum number of cached TLS configurations, for listeners and for clusters. Evicted ones are rebuilt on demand.
 const MAX_TLS_CONFIGS: usize = 1024;
 
-/// Between two lines of the log on one matter that clients can cause at will.
+/// Minimum interval between log messages on one topic that clients can trigger at will.
 const MIN_LOG_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Every run hashes alike; keys come from the configuration.
+/// A hash map with a deterministic hasher. Its keys come from the configuration.
 type Map<K, V> = HashMap<K, V, BuildHasherDefault<DefaultHasher>>;
 
 #[derive(Clone, PartialEq, Eq, Hash)]
@@ -57,19 +57,19 @@ struct PoolKey {
 struct PoolEntry {
     pool: Rc<HostPool>,
     config: Arc<Cluster>,
-    /// The secrets that it connects with.
+    /// Generation of the secrets that the pool's dialer was built from.
     secrets: Cell<u64>,
 }
 
-/// Counts connections of clients.
+/// Tracks the number of open downstream connections.
 #[derive(Clone)]
 pub struct Connections(Arc<Shared>);
 
-/// One connection, while it lasts.
+/// Guard that counts one open connection.
 pub struct OpenConnectionGuard(Arc<Shared>);
 
 impl Connections {
-    /// One more.
+    /// Counts a connection until the returned guard is dropped.
     #[must_use]
     pub fn count(&self) -> OpenConnectionGuard {
         self.0.connection_opened();
@@ -91,33 +91,33 @@ struct CachedTls<T, C> {
     config: Arc<C>,
 }
 
-/// What telemetry needs of a cluster, found once.
+/// Cached per-cluster data for telemetry.
 #[derive(Clone)]
 pub struct ClusterFacts {
-    /// Envoy's statistics besides those that decisions count.
+    /// Envoy statistics that the core does not track.
     pub stats: Arc<ClusterStats>,
-    /// The service that it stands for.
+    /// The service that the cluster represents.
     pub service: Option<Arc<Service>>,
     key: Arc<trireme_proxy_core::upstream::ClusterStats>,
 }
 
-/// One worker.
+/// State of one worker thread.
 pub struct Worker {
-    /// What the workers share.
+    /// State shared by all workers.
     pub shared: Arc<Shared>,
-    /// The network.
+    /// Network implementation.
     pub net: Rc<dyn Net>,
-    /// Its listeners.
+    /// The worker's listeners.
     pub listeners: Listeners,
-    /// For all its connections.
+    /// Drain signal for all of the worker's connections.
     pub drain: Drain,
-    /// Counts its connections.
+    /// Counter of open downstream connections.
     pub connections: Connections,
     /// Istio's metrics.
     pub metrics: Arc<Metrics>,
     /// Access logs.
     pub access_log: Rc<Writer>,
-    /// Spans on their way to collectors.
+    /// Exporter for trace spans.
     pub spans: Exporter,
     logged: RefCell<Map<&'static str, Instant>>,
     live: RefCell<Arc<LiveConfig>>,
@@ -129,18 +129,18 @@ pub struct Worker {
     server_tls_cache: RefCell<Vec<CachedTls<DownstreamTls, tls::ServerTls>>>,
     client_tls_cache: RefCell<Vec<CachedTls<UpstreamTls, rustls::ClientConfig>>>,
     listening: Cell<bool>,
-    /// Addresses at which listening has failed, and is tried again.
+    /// Addresses that failed to bind and are being retried.
     failed_binds: RefCell<Vec<SocketAddr>>,
 }
 
-/// Peers that are remembered by their text: workloads that call, not requests.
+/// Maximum number of cached peer metadata entries. There is one per workload, not per request.
 const MAX_PEERS: usize = 4096;
-/// Services that only clients name are looked through one by one: those that a workload calls outside, or whose routes
-/// answer here. Each makes series of its own.
+/// Maximum number of services that only clients name, such as external hosts or routes with direct responses. They are
+/// searched linearly, and each creates its own metric series.
 const MAX_EXTRA_SERVICES: usize = 64;
 
 impl Worker {
-    /// A worker without configuration.
+    /// Creates a worker. It has no listeners until [`Worker::run`] applies a configuration.
     #[must_use]
     pub fn new(shared: Arc<Shared>, net: Rc<dyn Net>, drain: Drain) -> Rc<Self> {
         shared.worker_starts();
@@ -167,7 +167,7 @@ impl Worker {
         })
     }
 
-    /// Serves until `stop`: puts each configuration in force as it comes.
+    /// Serves traffic and applies each new configuration until `stop` completes.
     pub async fn run(self: &Rc<Self>, stop: impl Future<Output = ()>) {
         let mut configurations = self.shared.subscribe();
         configurations.mark_changed();
@@ -201,7 +201,7 @@ impl Worker {
         }
     }
 
-    /// Pools of hosts that went away, and of clusters that are reached in another way now, close.
+    /// Drains the pools of removed hosts and of clusters whose connection settings have changed.
     fn retire_pools(&self, live: &LiveConfig) {
         let clusters = &live.snapshot().clusters;
         let mut gone = Vec::new();
@@ -239,36 +239,36 @@ impl Worker {
         });
     }
 
-    /// The configuration in force.
+    /// Returns the active configuration.
     #[must_use]
     pub fn live(&self) -> Arc<LiveConfig> {
         self.live.borrow().clone()
     }
 
-    /// The time as decisions see it.
+    /// Returns the current monotonic time, as used by the core.
     #[must_use]
     pub fn now(&self) -> Nanos {
         self.shared.now()
     }
 
-    /// 64 random bits.
+    /// Returns a random `u64`.
     #[must_use]
     pub fn random_u64(&self) -> u64 {
         self.rng.borrow_mut().next_u64()
     }
 
-    /// Lends the randomness to a decision.
+    /// Calls `decide` with the worker's random number generator.
     pub fn with_rng<T>(&self, decide: impl FnOnce(&mut ChaCha8Rng) -> T) -> T {
         decide(&mut self.rng.borrow_mut())
     }
 
-    /// The number of the next connection.
+    /// Allocates a connection ID.
     #[must_use]
     pub fn next_connection(&self) -> u64 {
         self.shared.next_connection()
     }
 
-    /// Whether it is time for another line on a matter.
+    /// Rate-limits logging. Returns true if another message on `topic` may be logged.
     pub(crate) fn may_log(&self, topic: &'static str) -> bool {
         let (mut logged, now) = (self.logged.borrow_mut(), Instant::now());
         let due = logged
@@ -287,13 +287,13 @@ impl Worker {
         failed.extend((!bound).then_some(address));
     }
 
-    /// An address of its configuration at which it cannot listen.
+    /// Returns a configured listener address that the worker failed to bind, if any.
     pub(crate) fn failed_binds(&self) -> Option<SocketAddr> {
         let failed = self.failed_binds.borrow();
         failed.iter().copied().find(|it| self.listeners.binds(*it))
     }
 
-    /// What telemetry needs of a cluster.
+    /// Returns the cached telemetry data of a cluster.
     #[must_use]
     pub fn facts(&self, cluster: &ClusterState) -> ClusterFacts {
         let key = Arc::as_ptr(&cluster.stats) as usize;
@@ -318,8 +318,8 @@ impl Worker {
         entry.clone()
     }
 
-    /// A service that no cluster names, by host, name and namespace; none where nothing is known of it, or there were too
-    /// many already.
+    /// Returns metric labels for a service that has no cluster. Returns `None` if the host and name are empty or the
+    /// limit of such services is reached.
     #[must_use]
     pub fn service(&self, host: &str, name: &str, namespace: &str) -> Option<Arc<Service>> {
         if host.is_empty() && name.is_empty() {
@@ -344,7 +344,7 @@ impl Worker {
         Some(service)
     }
 
-    /// A workload by the text that endpoints and peers carry.
+    /// Returns the parsed workload for a peer metadata string, using a cache.
     #[must_use]
     pub fn peer(&self, text: &str) -> Arc<Peer> {
         let mut peers = self.peers.borrow_mut();
@@ -358,10 +358,10 @@ impl Worker {
         created
     }
 
-    /// The connections to a host for this kind of request.
+    /// Returns the connection pool for a host and request type, creating it if needed.
     ///
     /// # Errors
-    /// When TLS cannot be set up.
+    /// Fails if the TLS configuration cannot be built.
     pub fn pool(
         &self,
         cluster: &Arc<ClusterState>,
@@ -373,7 +373,7 @@ impl Worker {
     ) -> Result<Rc<HostPool>, TlsError> {
         let config = &cluster.config;
         let source = client.and_then(|client| match config.connection.bind {
-            // Each client has connections of its own where the upstream is told of it.
+            // With the PROXY protocol, each client connection needs its own upstream connections.
             _ if config.connection.proxy_protocol.is_some() => Some(client.peer),
             UpstreamBind::Downstream => Some(SocketAddr::new(client.peer.ip(), 0)),
             UpstreamBind::Any | UpstreamBind::Address(_) => None,
@@ -400,7 +400,7 @@ impl Worker {
         let server_name = server_name.as_deref();
         let dialer = || self.dialer(cluster, host, client, http2, protocols, server_name);
         if let Some(entry) = self.pools.borrow().get(&key) {
-            // A certificate that was renewed is shown from the next connection on.
+            // A rotated certificate is used for all connections opened afterwards.
             if entry.secrets.get() != secrets && entry.pool.dialer().tls.is_some() {
                 entry.pool.set_dialer(dialer()?);
                 entry.secrets.set(secrets);
@@ -428,10 +428,10 @@ impl Worker {
         Ok(pool)
     }
 
-    /// How to connect to a host.
+    /// Builds the connection settings for a host.
     ///
     /// # Errors
-    /// When TLS cannot be set up.
+    /// Fails if the TLS configuration cannot be built.
     pub fn dialer(
         &self,
         cluster: &ClusterState,
@@ -445,7 +445,7 @@ impl Worker {
         let tls = match tls_context(config, host) {
             None => None,
             Some(tls) => {
-                // A name that was taken from the request is what the certificate must be for.
+                // If the SNI was taken from the request, the certificate must be valid for it.
                 let verify_sni = config.http.auto_san_validation && server_name.is_some();
                 let session = self.client_tls(tls, http2, protocols, verify_sni)?;
                 let name = tls::server_name(server_name.or(tls.sni.as_deref()), host.address.ip())?;
@@ -504,10 +504,10 @@ impl Worker {
         Ok(created)
     }
 
-    /// A session maker for a filter chain.
+    /// Returns the cached TLS configuration of a filter chain, building it if needed.
     ///
     /// # Errors
-    /// When a secret is absent or broken.
+    /// Fails if a secret is missing or invalid.
     pub fn server_tls(&self, tls: &Arc<DownstreamTls>) -> Result<Arc<tls::ServerTls>, TlsError> {
         let (generation, secrets) = self.shared.secrets();
         let mut cache = self.server_tls_cache.borrow_mut();
@@ -529,7 +529,7 @@ impl Worker {
         Ok(created)
     }
 
-    /// Logs a connection that no filter chain takes.
+    /// Logs a connection that matches no filter chain.
     pub(crate) fn no_filter_chain(
         &self,
         served: &ActiveListener,
@@ -554,7 +554,7 @@ impl Worker {
     }
 }
 
-/// TLS towards a host: by its labels, or the cluster's.
+/// Returns the TLS context for a host: the transport socket match for its labels, or else the cluster's default.
 fn tls_context<'a>(config: &'a Cluster, host: &Host) -> Option<&'a Arc<UpstreamTls>> {
     for one in &config.tls_matches {
         let present = &host.labels.transport;
@@ -565,14 +565,14 @@ fn tls_context<'a>(config: &'a Cluster, host: &Host) -> Option<&'a Arc<UpstreamT
     config.tls.as_ref()
 }
 
-/// Who must be there, where TLS was chosen by what the control plane says of the host.
+/// Returns the identity that a host must present, if TLS was selected by its endpoint metadata.
 pub(crate) fn expected_identity(config: &Cluster, host: &Host) -> Option<Arc<str>> {
     let metadata = &host.labels.transport;
     let metadata = metadata.iter().find(|(key, _)| **key == *IDENTITY)?;
     (!config.tls_matches.is_empty()).then(|| metadata.1.clone())
 }
 
-/// A host without its port.
+/// Strips the port from an authority.
 fn hostname(authority: &str) -> &str {
     match authority.rsplit_once(':') {
         Some((host, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => host,

@@ -1,5 +1,5 @@
-//! The xDS client: one incremental stream to one of the servers, another server when it breaks, and the configuration
-//! that is known put together to snapshots.
+//! xDS client. It keeps one incremental (delta) ADS stream to one server, fails over to another when the stream breaks,
+//! and assembles the received resources into snapshots.
 
 mod assemble;
 mod client;

@@ -1,4 +1,5 @@
-//! HTTP/1.1 as a client's bytes meet it: what is served, and what RFC 9112 has refused.
+//! Byte-level tests of the HTTP/1.1 server and parser: valid requests, and those that RFC 9112 requires or allows
+//! rejecting.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -15,7 +16,7 @@ use trireme_proxy::h1::server::{self, Reply, Request};
 use trireme_proxy::h1::{Decoder, Step, Transport, head};
 use trireme_proxy::{Body, Drain, Response};
 
-/// Longer than anything here takes, unless it hangs.
+/// Timeout of each test. Only a hang reaches it.
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn options(drain: Drain) -> server::Options {
@@ -32,7 +33,7 @@ fn options(drain: Drain) -> server::Options {
     }
 }
 
-/// Answers with the method, the target and the body's length; `/echo` with the body itself.
+/// Responds with the method, the target and the body length. `/echo` returns the body itself.
 async fn handle(request: Request) -> Reply {
     let Request {
         method, uri, body, ..
@@ -79,7 +80,7 @@ async fn serve(drain: Drain) -> SocketAddr {
     address
 }
 
-/// Sends bytes and reads until the server closes.
+/// Sends bytes and returns everything read until the server closes the connection.
 async fn send_raw(address: SocketAddr, bytes: &[u8]) -> String {
     let mut stream = TcpStream::connect(address).await.expect("connect");
     stream.write_all(bytes).await.expect("write");
@@ -235,7 +236,7 @@ fn rejects_ambiguous_requests() {
     run(async {
         let address = serve(Drain::new()).await;
         for (name, bytes, expected) in cases {
-            // Whatever follows is not served: it may be the smuggled request.
+            // Nothing after the rejected request may be served, because it could be a smuggled request.
             let response = send_raw(address, format!("{bytes}{END}").as_bytes()).await;
             assert_eq!(statuses(&response), [expected], "{name}: {response}");
             assert!(response.contains("connection: close"), "{name}: {response}");
@@ -268,7 +269,7 @@ fn rejects_invalid_chunks() {
                 "POST / HTTP/1.1\r\nhost: a\r\ntransfer-encoding: chunked\r\n\r\n{chunks}{END}"
             );
             let response = send_raw(address, bytes.as_bytes()).await;
-            // The handler saw the body fail, or the connection was refused; nothing after it was served.
+            // Either the handler saw the body fail or the request was rejected. Nothing after it was served.
             let seen = statuses(&response);
             assert!(seen == ["400"] || seen == ["418"], "{name}: {response}");
         }
@@ -316,7 +317,7 @@ fn streams_a_body_through() {
                 .write_all(format!("{:x}\r\n{part}\r\n", part.len()).as_bytes())
                 .await
                 .expect("write");
-            // The next piece is only sent when this one has come back.
+            // Send the next chunk only after this one has been echoed.
             while !String::from_utf8_lossy(&seen).contains(part) {
                 let mut buffer = [0_u8; 1024];
                 let read = stream.read(&mut buffer).await.expect("read");
@@ -393,7 +394,7 @@ fn decode(decoder: Decoder, parts: &[&[u8]]) -> Result<(Vec<u8>, bool), String> 
 
 #[test]
 fn parser_accepts_exactly_valid_header_value_bytes() {
-    // The parser looks at long values in other ways than at short ones.
+    // The parser uses different code paths for long and short values.
     for (octet, length) in (0..=u8::MAX).flat_map(|it| [(it, 1), (it, 70)]) {
         let value = [&b"a"[..], &[octet], &b"z".repeat(length)].concat();
         let end = [&b"\r\nhost: a\r\nx: "[..], &value, b"\r\n\r\n"].concat();
@@ -440,7 +441,7 @@ proptest! {
             *byte = value;
         }
         if let Ok(Some(head)) = request(&bytes) {
-            // What is taken has one meaning only.
+            // An accepted request has unambiguous framing and exactly one host.
             let chunked = head.headers.contains_key("transfer-encoding");
             prop_assert!(!(chunked && head.headers.contains_key("content-length")));
             prop_assert_eq!(head.headers.get_all("host").count(), 1);

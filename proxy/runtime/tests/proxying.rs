@@ -1,4 +1,5 @@
-//! The whole proxy over real sockets: a configuration, clients on one side, upstreams on the other.
+//! Integration tests of the whole proxy over real sockets, with a configuration, downstream clients and upstream
+//! servers.
 
 mod proxying {
     pub mod circuit_breaking;

@@ -1,14 +1,14 @@
-//! Encoded messages with their maps sorted.
+//! Canonical protobuf encoding: sorts map entries by key.
 //!
-//! Protobuf maps have no order and the generated types keep them in hash maps whose order differs
-//! from one value to the next. Versions are digests of bytes, so the bytes must not depend on it.
-//! This works on the wire form: a table says where in the messages that we write maps lie.
+//! Protobuf maps are unordered, and the generated types store them in hash maps whose iteration order varies between
+//! values. xDS versions are digests of the encoded bytes, so the bytes must not depend on that order. Sorting operates
+//! on the wire format, guided by a table of the map fields in the messages that Trireme generates.
 
-/// What a field holds, as far as maps can be below it.
+/// The type of a protobuf field that is a map or can contain one.
 enum Field {
-    /// A message of this type (perhaps repeated).
+    /// A message of the named type, possibly repeated.
     Message(&'static str),
-    /// A map from strings to messages of this type; empty where nothing below has maps.
+    /// A map from strings to messages of the named type. The name is empty if the values contain no maps.
     Map(&'static str),
 }
 
@@ -23,8 +23,8 @@ const FORMAT: &str = "envoy.config.core.v3.SubstitutionFormatString";
 const RBAC: &str = "envoy.config.rbac.v3.RBAC";
 const LOAD: &str = "envoy.config.endpoint.v3.ClusterLoadAssignment";
 
-/// Message → its fields with maps below them. An `Any` is not followed: its content was packed
-/// by [`crate::pack`] before.
+/// For each message type, the fields that are maps or contain maps. `Any` fields are not traversed because
+/// [`crate::pack`] has already sorted their content.
 const TABLE: &[(&str, &[(u32, Field)])] = &[
     (STRUCT, &[(1, Map(VALUE))]),
     (
@@ -164,10 +164,10 @@ const TABLE: &[(&str, &[(u32, Field)])] = &[
     ("stats.MetricConfig", &[(1, Map(""))]),
 ];
 
-/// The bytes of a message of type `name`, with its maps in the order of their keys.
+/// Returns the encoded message of type `name` with its map entries sorted by key.
 pub(crate) fn sort_maps(name: &str, bytes: Vec<u8>) -> Vec<u8> {
     match fields_of(name) {
-        // Bytes that we did not understand are left as they were encoded.
+        // If the bytes cannot be parsed, return them unchanged.
         Some(fields) => sorted(fields, &bytes).unwrap_or(bytes),
         None => bytes,
     }
@@ -182,7 +182,7 @@ fn fields_of(name: &str) -> Option<&'static [(u32, Field)]> {
 
 fn sorted(fields: &[(u32, Field)], bytes: &[u8]) -> Option<Vec<u8>> {
     let mut out = Vec::with_capacity(bytes.len());
-    // Entries of the map that is being read: prost writes a field's entries one after another.
+    // Entries of the current map field. prost encodes all entries of a field consecutively.
     let mut entries: Vec<Vec<u8>> = Vec::new();
     let mut map = 0;
     let mut rest = bytes;
@@ -216,8 +216,8 @@ fn sorted(fields: &[(u32, Field)], bytes: &[u8]) -> Option<Vec<u8>> {
     Some(out)
 }
 
-/// An entry begins with its key, so sorting entries by their key's text is sorting what follows
-/// the length; entries without a key (the empty one) come first.
+/// Writes the buffered map entries to `out`, sorted by key. An entry with an empty key, which is omitted on the wire,
+/// sorts first.
 fn flush(out: &mut Vec<u8>, field: u32, entries: &mut Vec<Vec<u8>>) {
     entries.sort_by(|one, other| key(one).cmp(key(other)));
     for entry in entries.drain(..) {
@@ -238,7 +238,7 @@ fn write(out: &mut Vec<u8>, field: u32, payload: &[u8]) {
     out.extend_from_slice(payload);
 }
 
-/// The next field: its number, its bytes where it is length-delimited, and what follows.
+/// Parses the next field. Returns its number, its payload if it is length-delimited, and the remaining bytes.
 fn field(bytes: &[u8]) -> Option<(u32, Option<&[u8]>, &[u8])> {
     let (tag, rest) = varint(bytes)?;
     let number = u32::try_from(tag >> 3).ok()?;
@@ -283,7 +283,7 @@ mod tests {
     use crate::pb::envoy::config::route::v3::{Route, RouteConfiguration, VirtualHost};
     use crate::{encode, pack};
 
-    /// A route configuration whose maps have many entries, built anew each time.
+    /// Builds a new route configuration whose maps have many entries.
     fn routes() -> RouteConfiguration {
         let names: Vec<String> = (0..20).map(|index| format!("key-{index}")).collect();
         let fields = || Fields::text(names.iter().map(|name| (name.as_str(), "value")));

@@ -1,9 +1,9 @@
-//! The kinds of resources that are subscribed to.
+//! The xDS resource types that a client can subscribe to.
 
 use std::fmt;
 
-/// A type of xDS resource, in the order in which changes are sent so that nothing refers to what
-/// is not there yet (make before break): clusters, their endpoints, listeners, their routes.
+/// An xDS resource type. Variants are in push order, which avoids dangling references (make before break): clusters,
+/// endpoints, listeners, routes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Kind {
     Cluster,
@@ -14,7 +14,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// Every kind, in the order of sending.
+    /// All resource types, in push order.
     pub const ALL: [Kind; 5] = [
         Kind::Cluster,
         Kind::Endpoint,
@@ -33,12 +33,12 @@ impl Kind {
         }
     }
 
-    /// `None` for a type that we do not serve.
+    /// Returns the resource type for a type URL, or `None` if the type is not served.
     pub fn from_type_url(url: &str) -> Option<Kind> {
         Kind::ALL.into_iter().find(|kind| kind.type_url() == url)
     }
 
-    /// As operators call the service of this kind: CDS, EDS, LDS, RDS, SDS.
+    /// Returns the abbreviation of the type's discovery service: CDS, EDS, LDS, RDS or SDS.
     pub fn service(self) -> &'static str {
         match self {
             Kind::Cluster => "CDS",
@@ -49,8 +49,8 @@ impl Kind {
         }
     }
 
-    /// Whether a state-of-the-world response holds every resource of the kind, so that what is
-    /// missing from it is deleted. For the others a response holds only what is sent.
+    /// Returns true if a state-of-the-world response lists every resource of this type, so that omitted resources are
+    /// deleted. Responses for the other types may be partial.
     pub fn is_complete(self) -> bool {
         matches!(self, Kind::Cluster | Kind::Listener)
     }

@@ -1,17 +1,16 @@
-//! Envoy's xDS types, the names and metadata we give to resources, and their reading into the
-//! proxy's configuration.
+//! xDS support shared by the proxy and the control plane: Envoy's types, resource names and metadata, and parsing into
+//! the proxy's configuration.
 //!
-//! In: protobuf messages of Envoy's API v3, as our own control plane, an istiod or a test writes
-//! them. Out: parsed parts of a [`trireme_proxy_core::config`] snapshot, or an error that
-//! names the resource, the field and, where metadata tells, the Kubernetes object that caused it;
-//! that text is what a proxy sends back as its NACK.
+//! Input: Envoy API v3 protobuf messages from Trireme's control plane, istiod or a test. Output: parts of a
+//! [`trireme_proxy_core::config`] snapshot, or an error that names the resource, the field and, if the metadata
+//! identifies it, the source Kubernetes object. The proxy sends the error text in its NACK.
 //!
-//! Invariants: equal messages encode to equal bytes ([`pack`] sorts maps), so that versions may be
-//! digests of content and are the same on every server. A field that we do not honour and that
-//! would change behaviour is refused; one that is ignored stands in [`parse::IGNORED`] with the reason.
+//! Invariants: equal messages encode to equal bytes ([`pack`] sorts maps), so versions can be content digests that are
+//! identical on every server. An unsupported field that would change behaviour is rejected. Ignored fields are listed
+//! in [`parse::IGNORED`] with a reason.
 //!
-//! Not here: streams and sockets (server/xds serves, proxy/runtime subscribes), and the choice of what
-//! a workload gets (server/mesh).
+//! Out of scope: streams and sockets (`server/xds` is the server, `proxy/runtime` the client), and generating each
+//! workload's configuration (`server/mesh`).
 
 #![forbid(unsafe_code)]
 

@@ -1,5 +1,5 @@
-//! What we write beside Envoy's fields, where Istio writes it: the object that caused a resource,
-//! the services that a cluster stands for, the workload behind an endpoint.
+//! Istio-compatible `filter_metadata` of xDS resources: a resource's source object, a cluster's services, and an
+//! endpoint's workload.
 
 use std::collections::BTreeMap;
 
@@ -7,18 +7,19 @@ use crate::pb::envoy::config::core::v3::Metadata;
 use crate::pb::google::protobuf::value::Kind;
 use crate::pb::google::protobuf::{ListValue, Struct, Value};
 
-/// The key of `filter_metadata` below which Istio keeps its fields.
+/// The `filter_metadata` key that holds Istio's fields.
 pub const ISTIO: &str = "istio";
-/// Istio's field of a cluster whose service is outside the mesh.
+/// Istio metadata field that marks a cluster whose service is outside the mesh.
 pub const EXTERNAL: &str = "external";
-/// Ours, of a cluster that speaks as the client: only for gRPC. Envoy and older proxies pass it over.
+/// Trireme-specific metadata field that limits a cluster's use of the downstream protocol to gRPC requests. Envoy and
+/// older proxies ignore it.
 pub const GRPC_ONLY: &str = "grpc_alone";
-/// The key of `filter_metadata` below which Envoy looks for an endpoint's subset labels.
+/// The `filter_metadata` key from which Envoy reads an endpoint's subset labels.
 pub const ENVOY_LB: &str = "envoy.lb";
-/// The key of `filter_metadata` below which Envoy looks for what chooses a transport socket.
+/// The `filter_metadata` key whose fields Envoy uses to select a transport socket.
 pub const ENVOY_TRANSPORT_SOCKET_MATCH: &str = "envoy.transport_socket_match";
 
-/// Fields of a `Struct` under construction, in the order of their names.
+/// Builder for a protobuf `Struct`, with fields sorted by name.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Fields(BTreeMap<String, Value>);
 
@@ -27,7 +28,7 @@ impl Fields {
         Fields::default()
     }
 
-    /// Fields that are all text.
+    /// Creates a builder from string-valued fields.
     pub fn text<'a>(pairs: impl IntoIterator<Item = (&'a str, &'a str)>) -> Fields {
         let mut fields = Fields::new();
         for (name, value) in pairs {
@@ -66,7 +67,7 @@ pub fn list(values: Vec<Value>) -> Value {
     }
 }
 
-/// The text of a field, `None` where it is absent or something else.
+/// Returns a string field, or `None` if it is absent or has another type.
 pub fn text<'a>(fields: &'a Struct, name: &str) -> Option<&'a str> {
     match fields.fields.get(name)?.kind.as_ref()? {
         Kind::StringValue(text) => Some(text),
@@ -74,7 +75,7 @@ pub fn text<'a>(fields: &'a Struct, name: &str) -> Option<&'a str> {
     }
 }
 
-/// The fields of a field.
+/// Returns a nested `Struct` field, or `None` if it is absent or has another type.
 pub fn inner<'a>(fields: &'a Struct, name: &str) -> Option<&'a Struct> {
     match fields.fields.get(name)?.kind.as_ref()? {
         Kind::StructValue(inner) => Some(inner),
@@ -82,7 +83,7 @@ pub fn inner<'a>(fields: &'a Struct, name: &str) -> Option<&'a Struct> {
     }
 }
 
-/// Sets one field below `filter_metadata[filter]`, and keeps the others.
+/// Sets one field in `filter_metadata[filter]`, preserving the others.
 pub fn set(metadata: &mut Option<Metadata>, filter: &str, field: &str, value: Value) {
     metadata
         .get_or_insert_default()
@@ -93,13 +94,13 @@ pub fn set(metadata: &mut Option<Metadata>, filter: &str, field: &str, value: Va
         .insert(field.to_owned(), value);
 }
 
-/// `filter_metadata[filter]`.
+/// Returns `filter_metadata[filter]`.
 pub fn filter<'a>(metadata: Option<&'a Metadata>, filter: &str) -> Option<&'a Struct> {
     metadata?.filter_metadata.get(filter)
 }
 
-/// The reference that Istio writes for an object, such as
-/// `/apis/networking.istio.io/v1/namespaces/shop/virtual-service/reviews`. `kind` in the form
+/// Returns an object reference in Istio's format, such as
+/// `/apis/networking.istio.io/v1/namespaces/shop/virtual-service/reviews`. `kind` is in CamelCase, such as
 /// `VirtualService`.
 pub fn object_reference(
     group: &str,
@@ -118,17 +119,17 @@ pub fn object_reference(
     format!("/apis/{group}/{version}/namespaces/{namespace}/{dashed}/{name}")
 }
 
-/// Marks a resource (cluster, route, virtual host, filter chain) as caused by this object.
+/// Records the source object of a cluster, route, virtual host or filter chain.
 pub fn set_object(metadata: &mut Option<Metadata>, reference: &str) {
     set(metadata, ISTIO, "config", string(reference));
 }
 
-/// The object that caused a resource.
+/// Returns the reference to the object from which a resource was generated.
 pub fn object(metadata: Option<&Metadata>) -> Option<&str> {
     text(filter(metadata, ISTIO)?, "config")
 }
 
-/// A service that a cluster stands for.
+/// A service that an Envoy cluster represents.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Service {
     pub host: String,
@@ -136,7 +137,7 @@ pub struct Service {
     pub namespace: String,
 }
 
-/// Names the services that a cluster stands for, as telemetry labels them.
+/// Records the services that a cluster represents, for use in telemetry labels.
 pub fn set_services(metadata: &mut Option<Metadata>, services: &[Service]) {
     let services = services.iter().map(|service| {
         Fields::text([
@@ -149,12 +150,12 @@ pub fn set_services(metadata: &mut Option<Metadata>, services: &[Service]) {
     set(metadata, ISTIO, "services", list(services.collect()));
 }
 
-/// Whether a cluster stands for what is outside the mesh.
+/// Returns true if the cluster's service is outside the mesh.
 pub fn is_external(metadata: Option<&Metadata>) -> bool {
     is_set(metadata, EXTERNAL)
 }
 
-/// Says of a field below Istio's key that it is so.
+/// Sets a boolean field in the Istio metadata to true.
 pub fn set_true(metadata: &mut Option<Metadata>, field: &str) {
     let kind = Some(Kind::BoolValue(true));
     set(metadata, ISTIO, field, Value { kind });
@@ -187,8 +188,7 @@ pub fn services(metadata: Option<&Metadata>) -> Vec<Service> {
     services
 }
 
-/// The workload behind an endpoint, as Istio packs it: `name;namespace;canonical name;canonical
-/// revision;cluster`.
+/// The workload of an endpoint. Istio encodes it as `name;namespace;canonical name;canonical revision;cluster`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Workload {
     pub name: String,
@@ -206,7 +206,7 @@ impl Workload {
         )
     }
 
-    /// `None` unless the text has five parts.
+    /// Parses Istio's encoding. Returns `None` unless the string has exactly five parts.
     pub fn from_text(text: &str) -> Option<Workload> {
         let mut parts = text.split(';').map(str::to_owned);
         let workload = Workload {
@@ -220,7 +220,7 @@ impl Workload {
     }
 }
 
-/// Names the workload behind an endpoint.
+/// Records the workload of an endpoint.
 pub fn set_workload(metadata: &mut Option<Metadata>, workload: &Workload) {
     set(metadata, ISTIO, "workload", string(&workload.to_text()));
 }
@@ -229,12 +229,12 @@ pub fn workload(metadata: Option<&Metadata>) -> Option<Workload> {
     Workload::from_text(text(filter(metadata, ISTIO)?, "workload")?)
 }
 
-/// By which clusters choose mutual TLS for an endpoint, as Istio has it.
+/// The transport socket match label with which Istio clusters select mTLS for an endpoint.
 pub const MTLS_LABEL: (&str, &str) = ("tlsMode", "istio");
-/// Beside it: who must be there.
+/// Transport socket match field that holds the identity that the endpoint must present.
 pub const IDENTITY: &str = "identity";
 
-/// Marks an endpoint that takes mutual TLS, and says who it is.
+/// Marks an endpoint as accepting mTLS and records its expected identity.
 pub fn set_identity(metadata: &mut Option<Metadata>, identity: &str) {
     let (mode, mutual) = MTLS_LABEL;
     set(metadata, ENVOY_TRANSPORT_SOCKET_MATCH, mode, string(mutual));
@@ -246,7 +246,7 @@ pub fn set_identity(metadata: &mut Option<Metadata>, identity: &str) {
     );
 }
 
-/// Labels by which subsets choose endpoints.
+/// Sets the endpoint labels that subset load balancing matches on.
 pub fn set_labels<'a>(
     metadata: &mut Option<Metadata>,
     labels: impl IntoIterator<Item = (&'a str, &'a str)>,
@@ -256,7 +256,7 @@ pub fn set_labels<'a>(
     }
 }
 
-/// Every label that is text.
+/// Returns the endpoint's string-valued subset labels.
 pub fn labels(metadata: Option<&Metadata>) -> BTreeMap<String, String> {
     let mut labels = BTreeMap::new();
     if let Some(fields) = filter(metadata, ENVOY_LB) {

@@ -1,4 +1,4 @@
-//! Who a proxy says that it is: Istio's node id and metadata.
+//! xDS node identification: Istio's node ID and node metadata.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,10 +9,10 @@ use crate::metadata::{Fields, inner, string, text};
 use crate::pb::envoy::config::core::v3::{Locality, Node};
 use crate::pb::google::protobuf::Struct;
 
-/// What kind of proxy a node is.
+/// The proxy type in a node ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum NodeType {
-    /// Beside a workload.
+    /// A sidecar proxy in a workload's pod.
     Sidecar,
     /// A gateway.
     Router,
@@ -27,7 +27,7 @@ impl NodeType {
     }
 }
 
-/// Why a node id is none.
+/// Error from parsing a node ID.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NodeIdError {
     #[error("node id {0:?} is not TYPE~ADDRESS~POD.NAMESPACE~DOMAIN")]
@@ -38,14 +38,14 @@ pub enum NodeIdError {
     Address { id: String, found: String },
 }
 
-/// A node's id: `sidecar~10.42.0.7~reviews-v1-5d9c.shop~shop.svc.cluster.local`.
+/// An Istio node ID, such as `sidecar~10.42.0.7~reviews-v1-5d9c.shop~shop.svc.cluster.local`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct NodeId {
     pub node_type: NodeType,
     pub address: IpAddr,
     pub pod: String,
     pub namespace: String,
-    /// Where short names of the workload are looked up: `NAMESPACE.svc.CLUSTER-DOMAIN`.
+    /// The workload's DNS search domain: `NAMESPACE.svc.CLUSTER-DOMAIN`.
     pub domain: String,
 }
 
@@ -86,7 +86,7 @@ impl FromStr for NodeId {
             id: id.to_owned(),
             found: address.to_owned(),
         })?;
-        // A namespace has no dots; a pod's name may.
+        // Split at the last dot: a pod name may contain dots, but a namespace cannot.
         let (pod, namespace) = workload.rsplit_once('.').ok_or_else(shape)?;
         if pod.is_empty() || namespace.is_empty() {
             return Err(shape());
@@ -101,7 +101,7 @@ impl FromStr for NodeId {
     }
 }
 
-/// What a proxy tells about itself beside its id.
+/// The metadata that a proxy reports in addition to its node ID.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeMetadata {
     pub name: String,
@@ -111,12 +111,12 @@ pub struct NodeMetadata {
     pub node_name: String,
     pub cluster_id: String,
     pub workload_name: String,
-    /// `grpc` for a program that is a member without a proxy; empty for proxies.
+    /// `grpc` for a proxyless gRPC client; empty for proxies.
     pub generator: String,
 }
 
 impl NodeMetadata {
-    /// In the names that Istio's agents use.
+    /// Encodes the metadata with the field names that Istio agents use.
     pub fn to_struct(&self) -> Struct {
         let mut fields = Fields::new();
         let texts = [
@@ -141,7 +141,7 @@ impl NodeMetadata {
         fields.into_struct()
     }
 
-    /// What is absent is empty; what is unknown is left out.
+    /// Decodes node metadata. Missing fields are empty, and unknown fields are ignored.
     pub fn from_struct(fields: &Struct) -> NodeMetadata {
         let field = |name| text(fields, name).unwrap_or_default().to_owned();
         let mut labels = BTreeMap::new();
@@ -165,7 +165,7 @@ impl NodeMetadata {
     }
 }
 
-/// The node that a proxy puts into its first request.
+/// Builds the `Node` message that a proxy sends in its first discovery request.
 pub fn node(
     id: &NodeId,
     metadata: &NodeMetadata,
@@ -181,21 +181,21 @@ pub fn node(
     }
 }
 
-/// The field of a node's metadata with a request for its certificate: PKCS #10 in PEM.
+/// Node metadata field that carries the proxy's CSR, as PEM-encoded PKCS #10.
 const CERTIFICATE_REQUEST: &str = "CERTIFICATE_REQUEST";
 
-/// Asks for a certificate of a key that the node keeps to itself.
+/// Adds a CSR to the node metadata, so that the private key never leaves the proxy.
 pub fn set_certificate_request(node: &mut Node, request: &str) {
     let fields = &mut node.metadata.get_or_insert_default().fields;
     fields.insert(CERTIFICATE_REQUEST.to_owned(), string(request));
 }
 
-/// None where the node expects a key with its certificate, as Envoy does.
+/// Returns the node's CSR, or `None` if the node expects a private key with its certificate, as Envoy does.
 pub fn certificate_request(node: &Node) -> Option<&str> {
     text(node.metadata.as_ref()?, CERTIFICATE_REQUEST)
 }
 
-/// A node's metadata, empty where it has none.
+/// Returns the node's metadata, or empty metadata if it has none.
 pub fn metadata(node: &Node) -> NodeMetadata {
     node.metadata
         .as_ref()

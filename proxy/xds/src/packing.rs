@@ -1,11 +1,11 @@
-//! Messages to `Any` and back.
+//! Packing and unpacking of `google.protobuf.Any`.
 
 use prost::{Message, Name};
 
 use crate::canonical;
 use crate::pb::google::protobuf::Any;
 
-/// Why an `Any` does not hold what it should.
+/// Error from unpacking an `Any`.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum UnpackError {
     #[error("contains {found}, expected {expected}")]
@@ -17,12 +17,12 @@ pub enum UnpackError {
     },
 }
 
-/// The URL that marks `T` inside an `Any`.
+/// Returns the `Any` type URL of `T`.
 pub fn type_url<T: Name>() -> String {
     T::type_url()
 }
 
-/// The message in an `Any`, with maps in the order of their keys: equal messages give equal bytes.
+/// Packs a message into an `Any`. Maps are sorted by key, so equal messages produce equal bytes.
 pub fn pack<T: Message + Name>(message: &T) -> Any {
     Any {
         type_url: T::type_url(),
@@ -30,14 +30,14 @@ pub fn pack<T: Message + Name>(message: &T) -> Any {
     }
 }
 
-/// The bytes of a message, with maps in the order of their keys (protobuf leaves it open and the
-/// generated types hold them in random order).
+/// Encodes a message with its maps sorted by key. Protobuf does not define an order, and the generated types iterate in
+/// random order.
 pub fn encode<T: Message + Name>(message: &T) -> Vec<u8> {
     let bytes = message.encode_to_vec();
     canonical::sort_maps(&T::full_name(), bytes)
 }
 
-/// The message inside an `Any`.
+/// Decodes the message in an `Any`.
 pub fn unpack<T: Message + Name + Default>(any: &Any) -> Result<T, UnpackError> {
     if any.type_url != T::type_url() {
         return Err(UnpackError::Type {

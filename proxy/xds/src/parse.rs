@@ -1,9 +1,8 @@
-//! Envoy's messages to the proxy's configuration.
+//! Parses Envoy xDS resources into the proxy's configuration.
 //!
-//! In: one resource as it came over the wire. Out: its part of a configuration, or a
-//! [`ParseError`] that names the resource, the field and the object that caused it; a proxy sends
-//! that text back as its NACK and keeps what it had. What is honoured is parsed, what would change
-//! behaviour and is not honoured is refused, and what is passed over stands in [`IGNORED`].
+//! Each resource yields a part of the configuration, or a [`ParseError`] that names the resource, the field and the
+//! source object. The proxy sends the error text in its NACK and keeps its previous configuration. Supported fields are
+//! parsed, unsupported fields that would change behaviour are rejected, and ignored fields are listed in [`IGNORED`].
 
 mod access_log;
 mod cluster;
@@ -48,7 +47,7 @@ pub use tls::{Secret, SecretContent};
 
 use error::ParseResult;
 
-/// One resource, read.
+/// A parsed xDS resource.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Parsed {
     Cluster(Arc<config::Cluster>),
@@ -59,7 +58,7 @@ pub enum Parsed {
 }
 
 impl Parsed {
-    /// The name under which it is referred to.
+    /// Returns the name by which other resources refer to this one.
     pub fn name(&self) -> &Arc<str> {
         match self {
             Parsed::Cluster(cluster) => &cluster.name,
@@ -71,10 +70,10 @@ impl Parsed {
     }
 }
 
-/// Reads a resource of any kind that we subscribe to.
+/// Parses a resource of any subscribed type.
 ///
 /// # Errors
-/// Where it is of another type, or cannot be applied.
+/// Fails if the type is unknown, or if the resource is invalid or unsupported.
 pub fn resource(any: &Any) -> Result<Parsed, ParseError> {
     match Kind::from_type_url(&any.type_url) {
         Some(Kind::Cluster) => cluster(&unpack_resource(Kind::Cluster, any)?)
@@ -96,43 +95,43 @@ pub fn resource(any: &Any) -> Result<Parsed, ParseError> {
     }
 }
 
-/// Reads a cluster.
+/// Parses a cluster (CDS).
 ///
 /// # Errors
-/// Where a field is invalid, or is not honoured and would change behaviour.
+/// Fails if a field is invalid, or is unsupported and would change behaviour.
 pub fn cluster(message: &Cluster) -> Result<config::Cluster, ParseError> {
     named(Kind::Cluster, &message.name, cluster::cluster(message))
 }
 
-/// Reads a cluster's endpoints.
+/// Parses a cluster's endpoints (EDS).
 ///
 /// # Errors
-/// As [`cluster()`].
+/// Fails under the same conditions as [`cluster()`].
 pub fn endpoints(message: &ClusterLoadAssignment) -> Result<config::Endpoints, ParseError> {
     let name = &message.cluster_name;
     named(Kind::Endpoint, name, endpoint::endpoints(message, false))
 }
 
-/// Reads a listener.
+/// Parses a listener (LDS).
 ///
 /// # Errors
-/// As [`cluster()`].
+/// Fails under the same conditions as [`cluster()`].
 pub fn listener(message: &Listener) -> Result<config::Listener, ParseError> {
     named(Kind::Listener, &message.name, listener::listener(message))
 }
 
-/// Reads a route configuration.
+/// Parses a route configuration (RDS).
 ///
 /// # Errors
-/// As [`cluster()`].
+/// Fails under the same conditions as [`cluster()`].
 pub fn routes(message: &RouteConfiguration) -> Result<config::RouteConfiguration, ParseError> {
     named(Kind::Route, &message.name, route::configuration(message))
 }
 
-/// Reads a secret.
+/// Parses a secret (SDS).
 ///
 /// # Errors
-/// As [`cluster()`].
+/// Fails under the same conditions as [`cluster()`].
 pub fn secret(message: &tls_proto::Secret) -> Result<Secret, ParseError> {
     named(Kind::Secret, &message.name, tls::secret(message))
 }

@@ -1,5 +1,6 @@
-//! What our own proxy tells its server about traffic, on a stream beside that of its configuration: figures and single
-//! requests while somebody looks, and sampled spans. Between servers, and to people, the same goes as JSON.
+//! Traffic reports that the Trireme proxy sends to its server on a stream separate from xDS: metrics and tapped
+//! requests while a client is watching, and sampled spans. The same types are serialized as JSON between servers and
+//! for users.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,42 +10,45 @@ use serde::{Deserialize, Serialize};
 
 use crate::pb::envoy::config::core::v3::Node;
 
-/// Among Envoy's services, since a proxy's token is good for those alone.
+/// The gRPC service name. It has the `envoy.service` prefix because a proxy's token is valid only for those services.
 pub const SERVICE: &str = "envoy.service.trireme.v1.Reports";
-/// Its one method: a stream of [`Report`] for one of [`ReportSubscription`].
+/// Path of the service's only method, a bidirectional stream: the proxy sends [`Report`] and receives
+/// [`ReportSubscription`].
 pub const PATH: &str = "/envoy.service.trireme.v1.Reports/Stream";
-/// Between two reports, while there is something to say.
+/// Interval between reports while there is data to report.
 pub const REPORT_INTERVAL: Duration = Duration::from_secs(1);
-/// Flows in a report, and ejected hosts: a workload speaks with a few dozen others in a second.
+/// Maximum number of flows, and of ejected hosts, per report. A workload typically talks to a few dozen peers per
+/// second.
 pub const MAX_FLOWS: usize = 512;
-/// Tapped requests in a report, and spans: more than anybody reads, and little work for a server.
+/// Maximum number of tapped requests, and of spans, per report. This is more than a user can read and cheap for a
+/// server to process.
 pub const MAX_CALLS: usize = 100;
-/// Bytes of a text: the longest name in DNS fits.
+/// Maximum length of a string in a report. The longest DNS name fits.
 pub const MAX_TEXT_BYTES: usize = 256;
-/// Outcomes that one flow tells apart.
+/// Maximum number of distinct outcomes counted per flow.
 const MAX_OUTCOMES: usize = 16;
-/// Buckets from a duration to its double: the middle of one is within 9 % of all that is in it.
+/// Histogram buckets per doubling of the duration. A bucket's midpoint is within 9% of every value in it.
 const BUCKETS_PER_DOUBLING: f64 = 4.0;
-/// The last bucket, of more than an hour.
+/// Index of the last histogram bucket, for durations of more than an hour.
 const MAX_BUCKET: u32 = 128;
 
-/// What a server wants to hear from now on.
+/// The data that a server requests from a proxy. Replaces the previous subscription.
 #[derive(Clone, PartialEq, Message)]
 pub struct ReportSubscription {
-    /// Flows and ejected hosts.
+    /// True to report flow metrics and ejected hosts.
     #[prost(bool, tag = "1")]
     pub figures: bool,
-    /// The requests that one of these takes.
+    /// Tap filters. Requests that match any of them are reported.
     #[prost(message, repeated, tag = "2")]
     pub taps: Vec<Filter>,
 }
 
-/// Which requests are meant; what is empty means any.
+/// Selects the requests to tap. Empty fields match all requests.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Message)]
 pub struct Filter {
     #[prost(string, tag = "1")]
     pub method: String,
-    /// How the path begins.
+    /// Path prefix.
     #[prost(string, tag = "2")]
     pub path: String,
     #[prost(bool, tag = "3")]
@@ -59,27 +63,27 @@ impl Filter {
     }
 }
 
-/// What has happened since the last one.
+/// A proxy's traffic data since its previous report.
 #[derive(Clone, PartialEq, Message)]
 pub struct Report {
-    /// In the first alone.
+    /// Identifies the proxy. Set only in the first report of a stream.
     #[prost(message, optional, tag = "1")]
     pub node: Option<Node>,
     #[prost(message, repeated, tag = "2")]
     pub flows: Vec<Flow>,
-    /// All that are ejected now.
+    /// All hosts that are currently ejected.
     #[prost(message, repeated, tag = "3")]
     pub ejected: Vec<Ejected>,
     #[prost(message, repeated, tag = "4")]
     pub tapped: Vec<Call>,
-    /// Tapped requests that there was no room for.
+    /// Number of tapped requests dropped because the report was full.
     #[prost(uint32, tag = "5")]
     pub skipped: u32,
     #[prost(message, repeated, tag = "6")]
     pub spans: Vec<Call>,
 }
 
-/// A workload; one without a name is unknown.
+/// A source or destination workload. An empty name means that the workload is unknown.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Message, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Party {
@@ -89,34 +93,34 @@ pub struct Party {
     pub name: String,
 }
 
-/// From whom to whom, and by what.
+/// Identifies a traffic flow by source, destination, service and route.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Message, Serialize, Deserialize)]
 #[serde(default)]
 pub struct FlowKey {
-    /// The destination's proxy tells of it; else the source's.
+    /// True if the destination's proxy is the reporter, false if the source's proxy is.
     #[prost(bool, tag = "1")]
     pub inbound: bool,
     #[prost(message, required, tag = "2")]
     pub source: Party,
     #[prost(message, required, tag = "3")]
     pub destination: Party,
-    /// The host that was asked for.
+    /// The requested host.
     #[prost(string, tag = "4")]
     pub service: String,
     #[prost(string, tag = "5")]
     pub route: String,
     #[prost(string, tag = "6")]
     pub subset: String,
-    /// Plain connections, not requests.
+    /// True if the flow counts TCP connections instead of requests.
     #[prost(bool, tag = "7")]
     pub tcp: bool,
-    /// The source has shown who it is; only the destination knows.
+    /// True if the source authenticated with mTLS. Only the destination can report this.
     #[prost(bool, tag = "8")]
     pub mutual: bool,
 }
 
 impl FlowKey {
-    /// Whose proxy tells of it.
+    /// Returns the workload whose proxy reports the flow.
     pub fn reporter(&self) -> &Party {
         match self.inbound {
             true => &self.destination,
@@ -125,7 +129,7 @@ impl FlowKey {
     }
 }
 
-/// What went one way.
+/// Traffic counts for one flow.
 #[derive(Clone, PartialEq, Message)]
 pub struct Flow {
     #[prost(message, required, tag = "1")]
@@ -134,7 +138,7 @@ pub struct Flow {
     pub counts: Counts,
 }
 
-/// Requests or connections, counted so that any two can be added.
+/// Request or connection counters. Any two values can be merged by addition.
 #[derive(Clone, PartialEq, Message, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Counts {
@@ -142,13 +146,13 @@ pub struct Counts {
     pub total: u64,
     #[prost(uint64, tag = "2")]
     pub failed: u64,
-    /// In both directions.
+    /// Total bytes in both directions.
     #[prost(uint64, tag = "3")]
     pub bytes: u64,
-    /// By bucket.
+    /// Duration histogram: count per bucket index.
     #[prost(btree_map = "uint32, uint64", tag = "4")]
     pub durations: BTreeMap<u32, u64>,
-    /// By status and flags, such as `503 UH`.
+    /// Count per status code and response flags, such as `503 UH`.
     #[prost(btree_map = "string, uint64", tag = "5")]
     pub outcomes: BTreeMap<String, u64>,
 }
@@ -158,7 +162,7 @@ fn increment(count: &mut u64, by: u64) {
 }
 
 impl Counts {
-    /// Counts one request.
+    /// Records one request.
     pub fn request(&mut self, outcome: &str, failed: bool, duration: Duration, bytes: u64) {
         let microseconds = (duration.as_secs_f64() * 1e6).max(1.0);
         increment(&mut self.total, 1);
@@ -168,7 +172,7 @@ impl Counts {
         self.add_outcome(outcome, 1);
     }
 
-    /// The sum keeps to the limits, whatever `other` holds.
+    /// Merges `other` into these counts. The size limits apply regardless of what `other` contains.
     pub fn add(&mut self, other: &Counts) {
         increment(&mut self.total, other.total);
         increment(&mut self.failed, other.failed.min(other.total));
@@ -196,7 +200,7 @@ impl Counts {
         }
     }
 
-    /// The time within which this share of the requests was answered; none without requests.
+    /// Returns the latency quantile in milliseconds, or `None` if no requests were recorded.
     pub fn quantile_ms(&self, share: f64) -> Option<f64> {
         let all: f64 = self.durations.values().map(|count| *count as f64).sum();
         let mut cumulative = 0.0;
@@ -208,7 +212,7 @@ impl Counts {
     }
 }
 
-/// A host that a proxy sends nothing to for its failures.
+/// A host that a proxy has ejected through outlier detection.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Message, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Ejected {
@@ -218,14 +222,14 @@ pub struct Ejected {
     pub address: String,
 }
 
-/// One request as one proxy saw it: a line of a tap, or a span.
+/// One request as observed by one proxy, used for tap output and for spans.
 #[derive(Clone, PartialEq, Message, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Call {
     #[prost(message, required, tag = "1")]
     #[serde(flatten)]
     pub way: FlowKey,
-    /// The reporter's; its server says it.
+    /// The reporting pod. The server fills this in.
     #[prost(string, tag = "2")]
     pub pod: String,
     #[prost(uint64, tag = "3")]
@@ -236,23 +240,23 @@ pub struct Call {
     pub method: String,
     #[prost(string, tag = "6")]
     pub authority: String,
-    /// Without its query, where secrets travel.
+    /// The request path without the query string, which may contain secrets.
     #[prost(string, tag = "7")]
     pub path: String,
-    /// Status and flags.
+    /// Status code and response flags.
     #[prost(string, tag = "8")]
     pub outcome: String,
     #[prost(bool, tag = "9")]
     pub failed: bool,
-    /// Why the answer is as it is, as `%RESPONSE_CODE_DETAILS%` has it.
+    /// The response code details, as in `%RESPONSE_CODE_DETAILS%`.
     #[prost(string, tag = "10")]
     pub details: String,
-    /// The other side's.
+    /// The peer's address.
     #[prost(string, tag = "11")]
     pub address: String,
     #[prost(uint32, tag = "12")]
     pub attempts: u32,
-    /// In hex, as the next two; empty where it is not traced.
+    /// Trace ID in hex, like `span` and `parent`. Empty if the request is not traced.
     #[prost(string, tag = "13")]
     pub trace: String,
     #[prost(string, tag = "14")]
@@ -261,7 +265,7 @@ pub struct Call {
     pub parent: String,
 }
 
-/// As much of a text as a report carries.
+/// Truncates a string to [`MAX_TEXT_BYTES`] at a character boundary.
 pub fn truncated(text: &str) -> &str {
     &text[..text.floor_char_boundary(MAX_TEXT_BYTES)]
 }

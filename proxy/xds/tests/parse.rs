@@ -1,4 +1,4 @@
-//! What Envoy's messages become, and in which words they are refused.
+//! Tests for parsing Envoy resources, including the error messages for rejected ones.
 
 use std::time::Duration;
 
@@ -153,7 +153,7 @@ fn parses_full_cluster() {
         (7, 100)
     );
     assert_eq!(outlier.enforcing_success_rate, 100);
-    // The longest ejection follows a base that is longer than its default.
+    // `max_ejection_time` defaults to `base_ejection_time` when the base exceeds Envoy's default maximum.
     assert_eq!(outlier.max_ejection_time, Duration::from_secs(400));
     assert_eq!(read.common_lb.panic_threshold.percent, 0.0);
     assert_eq!(read.common_lb.locality, LocalityLb::Weighted);
@@ -472,7 +472,7 @@ fn parses_route_policies() {
             },
         })
     );
-    // Envoy: a share that is not given is none.
+    // As in Envoy, an unset percentage means 0%.
     assert_eq!(
         fault.abort,
         Some(FaultAbort::Http {
@@ -555,7 +555,7 @@ fn route_errors_name_source_object() {
         .expect_err("should be rejected")
         .to_string();
     assert!(text.contains("domain reviews"), "{text}");
-    // Where the route says nothing, its virtual host does.
+    // If the route has no source object, the error names that of its virtual host.
     let mut anonymous = split(|action| action.timeout = seconds(-1));
     anonymous.metadata = None;
     assert!(error_for(anonymous).ends_with("(caused by /apis/host)"));
@@ -746,14 +746,14 @@ fn resource_is_dispatched_by_type_url() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
-    /// Whatever comes over the wire is read or refused.
+    /// Arbitrary bytes are either parsed or rejected, without a panic.
     #[test]
     fn random_bytes_do_not_panic(kind in 0..5_usize, bytes in prop::collection::vec(any::<u8>(), 0..200)) {
         let any = Any { type_url: Kind::ALL[kind].type_url().into(), value: bytes };
         let _ = parse::resource(&any);
     }
 
-    /// Valid messages with some bytes changed, which get further than noise.
+    /// Mutates one byte of a valid message, which exercises more of the parser than random bytes do.
     #[test]
     fn mutated_messages_do_not_panic(at in any::<prop::sample::Index>(), byte in any::<u8>(), which in 0..3_usize) {
         let mut any = match which {

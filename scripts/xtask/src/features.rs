@@ -1,21 +1,21 @@
-//! One set of features for the product and for all that is built beside it.
+//! Checks that the product build and the test build use the same Cargo features.
 //!
-//! Cargo gives every crate the features that anything in a build asks for. Where a test asks for one more than the
-//! product does, that crate and all that stands on it is compiled twice: by `make up`, and again by `make test`.
+//! Cargo unifies features across a build. If a test enables an extra feature of a crate, that crate and all its
+//! dependents are compiled twice: by `make up`, and again by `make test`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
-/// What `make up` builds, as in scripts/build.sh.
+/// Package selection of `make up`, as in `scripts/build.sh`.
 const PRODUCT: &[&str] = &["-p", "trireme", "-p", "trireme-proxy", "-e", "normal"];
-/// What `make test` builds.
+/// Package selection of `make test`.
 const EVERYTHING: &[&str] = &["--workspace", "-e", "normal,dev"];
 
-/// Adds the crates that the product has with features with which no crate is compiled for the tests.
+/// Reports each crate whose feature set in the product build does not occur in the test build.
 ///
-/// What build scripts stand on is left out: `cargo tree` shows it with features that cargo does not build it with.
+/// Build dependencies are skipped, because `cargo tree` shows them with features that Cargo does not build them with.
 pub fn differences(findings: &mut Vec<String>) -> Result<()> {
     let everything = features(EVERYTHING)?;
     for (package, sets) in features(PRODUCT)? {
@@ -32,7 +32,7 @@ pub fn differences(findings: &mut Vec<String>) -> Result<()> {
     Ok(())
 }
 
-/// Package and version to the sets of features that it is compiled with.
+/// Maps each package and version to the feature sets that it is compiled with.
 fn features(selection: &[&str]) -> Result<BTreeMap<String, BTreeSet<String>>> {
     let cargo =
         std::env::var_os("CARGO").context("CARGO is not set; run this with `cargo xtask`")?;

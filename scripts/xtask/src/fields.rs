@@ -1,15 +1,16 @@
-//! What is accepted is done: every field of a served kind is read by some code, or `unread.txt` says why none does.
+//! Checks that no API field is silently ignored: every field of a served kind is read by some code, or `unread.txt`
+//! gives the reason why not.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use anyhow::{Context, Result};
 
-/// The types of all served kinds: a type, then its fields with their numbers, indented.
+/// Schema of all served kinds: each type, followed by its indented fields with their numbers.
 const TYPES: &str = "lib/model/src/schema/types.txt";
-/// A reason, then the types and fields that it excuses, indented; `*` is every field.
+/// List of exemptions: each reason, followed by the indented types and fields that it covers. `*` means every field.
 const UNREAD: &str = "scripts/xtask/unread.txt";
-/// Whose code does what objects ask for. The model itself names every field.
+/// Directories of the code that acts on objects. The model is excluded because it mentions every field.
 const READERS: &[&str] = &["server", "node", "lib/client", "cli", "proxy"];
 
 type Fields = BTreeMap<String, BTreeSet<String>>;
@@ -23,7 +24,7 @@ pub fn unread(root: &Path, findings: &mut Vec<String>) -> Result<()> {
     let exempt = parse_fields(&root.join(UNREAD), |line| line.split(' ').collect())?;
     for (name, fields) in &types {
         let exemptions = exempt.get(name);
-        // `...` stands for another type's fields.
+        // `...` marks the inlined fields of another type.
         for field in fields.iter().filter(|field| *field != "...") {
             let is_exempt = exemptions.is_some_and(|it| it.contains(field) || it.contains("*"));
             if !is_read(field) && !is_exempt {
@@ -48,7 +49,7 @@ pub fn unread(root: &Path, findings: &mut Vec<String>) -> Result<()> {
     Ok(())
 }
 
-/// Types with their fields, out of a file of either form.
+/// Parses the schema or the exemption list into types and their fields.
 fn parse_fields(path: &Path, fields: impl Fn(&str) -> Vec<&str>) -> Result<Fields> {
     let text = std::fs::read_to_string(path).with_context(|| path.display().to_string())?;
     let is_exemption_list = path.ends_with(UNREAD);
@@ -76,7 +77,7 @@ fn short(name: &str) -> String {
         .to_owned()
 }
 
-/// All that code beside tests is made of.
+/// Returns all identifiers and words in non-test code.
 fn source_words(root: &Path) -> Result<BTreeSet<String>> {
     let mut words = BTreeSet::new();
     for directory in READERS {
@@ -97,7 +98,7 @@ fn source_words(root: &Path) -> Result<BTreeSet<String>> {
     Ok(words)
 }
 
-/// `hostIPC` as `host_ipc`: typed code names fields so.
+/// Converts a field name to snake case, as typed code spells it: `hostIPC` becomes `host_ipc`.
 fn snake_case(field: &str) -> String {
     let mut name = String::new();
     let mut was_upper = true;

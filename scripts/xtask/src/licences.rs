@@ -1,17 +1,17 @@
-//! Licences, banned crates and sources, by the rules of `deny.toml`: `cargo xtask licences`.
+//! `cargo xtask licences`: checks licences, banned crates and crate sources against `deny.toml`.
 //!
-//! The file is cargo-deny's, which reads it as well and knows more (texts of licences, advisories), but takes four
-//! minutes of the processor to install. Here a crate's own word for its licence counts.
+//! The file is in cargo-deny's format. That tool checks more (licence texts, advisories), but takes four minutes of CPU
+//! time to install. This check trusts each crate's declared licence.
 
 use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
-/// What deny.toml says.
+/// The rules in `deny.toml`.
 struct Rules {
     allowed: Vec<String>,
-    /// A crate, and a licence that it alone may have.
+    /// Pairs of a crate and a licence that is only allowed for that crate.
     exceptions: Vec<(String, String)>,
     banned: Vec<String>,
 }
@@ -52,7 +52,7 @@ pub fn check(root: &Path, findings: &mut Vec<String>) -> Result<()> {
     Ok(())
 }
 
-/// All crates that are compiled here and are not ours, with their licences.
+/// Returns all third-party crates in the build, with their licences.
 fn packages() -> Result<Vec<(String, String)>> {
     let cargo =
         std::env::var_os("CARGO").context("CARGO is not set; run this with `cargo xtask`")?;
@@ -67,7 +67,7 @@ fn packages() -> Result<Vec<(String, String)>> {
         .lines()
         .map(|line| line.split('\t').collect::<Vec<_>>());
     let mut found: Vec<(String, String)> = columns
-        // Ours have a folder behind their version.
+        // Workspace crates have a path in parentheses after their version.
         .filter(|columns| columns.len() == 3 && !columns[0].contains('('))
         .map(|columns| (columns[0].to_owned(), columns[1].to_owned()))
         .collect();
@@ -76,10 +76,10 @@ fn packages() -> Result<Vec<(String, String)>> {
     Ok(found)
 }
 
-/// Whether an SPDX expression can be kept with these licences.
+/// Returns true if the allowed licences satisfy an SPDX expression.
 fn is_allowed(expression: &str, allowed: &[String]) -> bool {
     let expression = expression.trim();
-    // The operators outside of brackets, the weakest first; a slash is an old way to write OR.
+    // Split at top-level operators, lowest precedence first. A slash is the legacy spelling of OR.
     for (operator, any) in [(" OR ", true), ("/", true), (" AND ", false)] {
         let sides = split(expression, operator);
         if sides.len() > 1 {

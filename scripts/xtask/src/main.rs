@@ -1,9 +1,8 @@
-//! Checks of the repository itself: `cargo xtask tidy`, `cargo xtask licences`.
+//! Repository checks: `cargo xtask tidy` and `cargo xtask licences`.
 //!
-//! `tidy` fails when a pure crate reaches for the world (sockets, clocks, randomness, unordered
-//! maps), when an arrow of the map points back, when a file has outgrown one idea, when something
-//! would be compiled twice or for nothing, when the API takes a field that no code reads, or when
-//! a module refers to a higher layer of its crate.
+//! `tidy` fails if a pure crate uses I/O or nondeterminism (sockets, clocks, randomness, unordered maps), a crate
+//! depends on one of the same or a higher rank, a file is too long, something is compiled twice or needlessly, the API
+//! accepts a field that no code reads, or a module refers to a higher layer of its crate.
 
 #![forbid(unsafe_code)]
 
@@ -18,7 +17,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail};
 
-/// Crates that decide and never act (DESIGN: "pure").
+/// Pure crates: deterministic and free of I/O.
 const PURE: &[&str] = &[
     "lib/patches/rust-criu",
     "lib/patches/display-more",
@@ -41,7 +40,7 @@ const PURE: &[&str] = &[
     "server/mesh",
 ];
 
-/// What a pure crate may not name, and why.
+/// Identifiers that a pure crate must not use, each with the reason.
 const FORBIDDEN: &[(&str, &str)] = &[
     ("tokio", "an async runtime"),
     ("openraft", "consensus"),
@@ -65,8 +64,7 @@ const FORBIDDEN: &[(&str, &str)] = &[
     ("HashSet", "a set with nondeterministic iteration order"),
 ];
 
-/// Rooms in the order of the arrow: a crate may depend on those before it in its row, on pure
-/// crates of an earlier rank, never on a later rank.
+/// Dependency rank of each crate. A crate may only depend on crates of a lower rank.
 const RANK: &[(&str, u8)] = &[
     ("base2histogram", 2),
     ("bindgen", 2),
@@ -116,16 +114,16 @@ const RANK: &[(&str, u8)] = &[
     ("configmaps", 5),
 ];
 
-/// Lines of a source file: about 500 is one idea, past this it is two.
+/// Maximum number of lines in a source file. A focused module has about 500; a longer one should be split.
 const MAX_LINES: usize = 800;
 
-/// Names that say nothing about what a file holds.
+/// File names that do not describe their contents.
 const GENERIC_NAMES: &[&str] = &[
     "utils", "util", "common", "helpers", "helper", "misc", "manager",
 ];
 
 fn main() -> Result<ExitCode> {
-    // As it runs, not as it was built: a target directory may have served another checkout.
+    // Read the variable at run time, not at compile time: the target directory may be shared with another checkout.
     let manifest = std::env::var_os("CARGO_MANIFEST_DIR")
         .context("CARGO_MANIFEST_DIR is not set; run this with `cargo xtask`")?;
     let root = Path::new(&manifest)
@@ -177,7 +175,7 @@ fn tidy(root: &Path, findings: &mut Vec<String>) -> Result<()> {
 fn check_purity(root: &Path, file: &Path, findings: &mut Vec<String>) -> Result<()> {
     let text = std::fs::read_to_string(file)?;
     for (number, line) in text.lines().enumerate() {
-        // Tests may use what they like: they are the last item of a file, by convention.
+        // Tests are exempt. By convention they are the last item of a file.
         if line.trim_start().starts_with("#[cfg(test)]") {
             break;
         }
@@ -228,7 +226,7 @@ fn check_dependency_ranks(root: &Path, findings: &mut Vec<String>) -> Result<()>
         else {
             continue;
         };
-        // A workspace of its own, as that of the fuzz targets, is no part of the map.
+        // Separate workspaces, such as that of the fuzz targets, have no rank.
         if package == "xtask" || text.contains("\n[workspace]\n") {
             continue;
         }

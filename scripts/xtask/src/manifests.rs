@@ -1,4 +1,4 @@
-//! Manifests that cost time for nothing: dependencies that no source names, and programs for tests that are not there.
+//! Checks manifests for wasted build time: unused dependencies, and test binaries for crates without tests.
 
 use std::path::Path;
 
@@ -6,7 +6,7 @@ use anyhow::{Context, Result};
 
 use crate::{relative, sources};
 
-/// Dependencies that are there for their features or version alone; the workspace's manifest says why.
+/// Dependencies that are only listed to select features or a version. The workspace manifest gives the reasons.
 const FEATURE_ONLY_DEPENDENCIES: &[&str] = &["idna_adapter"];
 
 pub fn check(root: &Path, manifest: &Path, findings: &mut Vec<String>) -> Result<()> {
@@ -20,7 +20,7 @@ pub fn check(root: &Path, manifest: &Path, findings: &mut Vec<String>) -> Result
     }
     let tests = ["tests", "examples", "benches"].map(|name| read(&directory.join(name)));
     let tests = tests.into_iter().collect::<Result<String>>()?;
-    // Generated code names crates that no source does.
+    // Generated code uses crates that no source file mentions.
     let generates = text.contains("tonic-prost-build");
     for section in text.split("\n[").filter(|_| !generates) {
         let (name, lines) = section.split_once("]\n").unwrap_or_default();
@@ -52,7 +52,7 @@ pub fn check(root: &Path, manifest: &Path, findings: &mut Vec<String>) -> Result
     Ok(())
 }
 
-/// Whether a source uses the crate, rather than something else of that name.
+/// Returns true if `text` uses the crate, as opposed to another item with the same name.
 fn uses_crate(text: &str, dependency: &str) -> bool {
     let word = dependency.replace('-', "_");
     text.match_indices(&word).any(|(at, _)| {
@@ -66,7 +66,7 @@ fn uses_crate(text: &str, dependency: &str) -> bool {
     })
 }
 
-/// All sources of a folder, without their comments.
+/// Returns the concatenated sources of a directory, without comments.
 fn read(directory: &Path) -> Result<String> {
     let mut text = String::new();
     if directory.exists() {

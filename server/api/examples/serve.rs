@@ -1,6 +1,6 @@
-//! Serves the API alone on 127.0.0.1, with certificates of its own, for trying clients against it:
-//! `cargo run --release -p trireme-api --example serve -- DIR`, then `kubectl --kubeconfig DIR/kubeconfig …`.
-//! No controllers and no nodes run.
+//! Example: runs a standalone API server on 127.0.0.1 with self-generated certificates, for testing clients. Run `cargo
+//! run --release -p trireme-api --example serve -- DIR`, then `kubectl --kubeconfig DIR/kubeconfig …`. No controllers
+//! or nodes are started.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

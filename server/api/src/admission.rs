@@ -1,16 +1,15 @@
-//! Admission: what every write meets between the object that it wants and its commit, as one ordered list of stages.
+//! Admission control: the ordered chain of plugins that every write passes through before it is committed.
 //!
-//! A stage is a value with a name that says which requests it is for. There are two sorts:
-//! - [`BuiltinPlugin`]s go by this server's own state. They are quick and run again on every attempt, so that what they
-//!   say is true of the very object that is committed.
-//! - [`ExternalPlugin`]s may wait, for a call to somewhere else. They are asked once for a decision, which is kept beside
-//!   the write ([`decision`]) and holds for later attempts as long as the request does the same.
+//! There are two kinds of plugin:
+//! - [`BuiltinPlugin`]s use only local state. They are fast and run on every attempt of a write, so they check the
+//!   exact object that is committed.
+//! - [`ExternalPlugin`]s may block on a remote call. Their decision is cached with the write ([`decision`]) and reused
+//!   by later attempts as long as the request makes the same change.
 //!
-//! An attempt runs from beginning to end without waiting. Where it meets an outer stage that has not decided, it ends
-//! there with the question; the write waits for the answer with nothing in its hands but its own object, and begins
-//! the next attempt with the newest state.
+//! An attempt never awaits. If it reaches an external plugin without a valid cached decision, it stops. The write then
+//! awaits the plugin, holding nothing but its own object, and starts a new attempt from the latest state.
 //!
-//! Where the rule for something is, the two lists in [`plugins`] say; their order is that of Kubernetes' plugins.
+//! [`plugins`] lists the built-in plugins, in the same order as kube-apiserver.
 
 mod context;
 mod decision;
@@ -33,40 +32,41 @@ use plugins::{MUTATING, VALIDATING};
 pub(crate) use review::{Feedback, Options, Write};
 pub use review::{Operation, Review};
 
-/// A rule that goes by this server's own state.
+/// A synchronous admission plugin that uses only this server's local state.
 pub(crate) trait BuiltinPlugin: Sync {
-    /// Kubernetes' name for it, where it has one.
+    /// Returns the plugin name, which is the Kubernetes name if an upstream equivalent exists.
     fn name(&self) -> &'static str;
 
     fn handles(&self, review: &Review<'_>) -> bool;
 
-    /// Completes the object or refuses it, in Kubernetes' words. Runs on every attempt, and once more where an outer
-    /// stage has changed the object, so that doing it twice must do no more than doing it once.
+    /// Mutates the object, or rejects it with the Kubernetes error message. Must be idempotent: it runs on every
+    /// attempt, and again after an external plugin has changed the object.
     fn admit(&self, review: &mut Review<'_>) -> Result<(), Status>;
 }
 
-/// A rule that may wait, such as for a webhook.
+/// An admission plugin that may block, for example on a webhook call.
 ///
-/// Only the request that it is asked about waits. When that request's client goes away, the answer is dropped at
-/// whatever it waits for. How long it waits, and what an answer that does not come means, is its own to decide; the
-/// request as a whole ends after [`crate::Limits::request_timeout`].
+/// Only the request under review waits. If its client disconnects, the future is dropped at the current await point.
+/// Each plugin chooses its own timeout and failure policy; the whole request is bounded by
+/// [`crate::Limits::request_timeout`].
 #[async_trait]
 pub trait ExternalPlugin: Send + Sync {
-    /// Refusals name it.
+    /// Returns the plugin name used in rejection messages.
     fn name(&self) -> &str;
 
-    /// Asked on every attempt: must be quick.
+    /// Returns true if the plugin applies to the request. Called on every attempt, so it must be fast.
     fn handles(&self, review: &Review<'_>) -> bool;
 
-    /// What a decision rests on, and so how long it holds.
+    /// Returns what the plugin's decisions depend on, which determines when they can be reused.
     fn decision_scope(&self) -> DecisionScope {
         DecisionScope::Change
     }
 
-    /// Refuses the request, or lets it pass; a mutating stage may change the object.
+    /// Admits or rejects the request. A mutating plugin may modify the object.
     async fn admit(&self, review: &mut Review<'_>) -> Result<(), Status>;
 
-    /// A refusal as the client reads it. For stages that speak for several others, which they name themselves.
+    /// Formats a rejection for the client. Plugins that dispatch to several webhooks or policies override this, because
+    /// their errors already name the source.
     fn format_rejection(&self, mut status: Status) -> Status {
         status.message = format!(
             "admission {:?} denied the request: {}",
@@ -77,23 +77,23 @@ pub trait ExternalPlugin: Send + Sync {
     }
 }
 
-/// When the decision of an outer stage still holds for an attempt after the one it was made for.
+/// Determines when an external plugin's decision can be reused for a later attempt of the same write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DecisionScope {
-    /// As long as the request changes the same places of the same object from the same values to the same values.
-    /// What others changed elsewhere meanwhile was admitted with their own requests. Two changes that are right each by
-    /// itself and wrong together can both pass, when they race.
+    /// Reused while the request changes the same fields of the same object from and to the same values. Concurrent
+    /// changes to other fields were admitted with their own requests. Two racing changes that are each valid but
+    /// invalid in combination can both be admitted.
     Change,
-    /// As long as the object as a whole is the same. The stage has then seen exactly what is stored, and is asked
-    /// again after every lost race.
+    /// Reused only while the whole object is unchanged. The plugin sees exactly what is stored, and is called again
+    /// after every write conflict.
     Object,
 }
 
-/// The outer stages of a server, in their order.
+/// The server's external admission plugins, in execution order.
 #[derive(Clone, Default)]
 pub struct ExternalPlugins {
     pub mutating: Vec<Arc<dyn ExternalPlugin>>,
-    /// What these do to the object is not kept.
+    /// Validating plugins. Any changes that they make to the object are discarded.
     pub validating: Vec<Arc<dyn ExternalPlugin>>,
 }
 
@@ -102,7 +102,7 @@ enum Plugin {
     External(Arc<dyn ExternalPlugin>),
 }
 
-/// All stages of a server, in their order.
+/// The complete admission chain, in execution order.
 pub(crate) struct Chain {
     mutating: Vec<Plugin>,
     validating: Vec<Plugin>,

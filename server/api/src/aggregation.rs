@@ -1,9 +1,10 @@
-//! Groups of the API that servers behind Services answer for, as APIServices say: requests go there with the caller's name,
-//! and what comes back goes to the caller, streams and upgraded connections too.
+//! API aggregation layer: proxies requests for an APIService's group and version to its extension API server, with the
+//! caller's identity in request headers. Streaming responses and connection upgrades are supported.
 //!
-//! Each server follows the APIServices on its own replica. Whether a server is there is found out by the leader (the availability controller),
-//! which writes it into the APIService; what is not there is answered with 503 and never dialled. Discovery and OpenAPI
-//! are put together in [`discovery`], whom aggregated servers believe is in [`front_proxy`].
+//! Each server watches the APIServices on its local replica. The leader's availability controller probes the backends
+//! and records the result in each APIService; requests for an unavailable one fail with 503 without a connection
+//! attempt. [`discovery`] merges the discovery and OpenAPI documents, and [`front_proxy`] provides the client
+//! certificate that extension API servers trust.
 
 pub(crate) mod discovery;
 pub(crate) mod front_proxy;
@@ -37,21 +38,21 @@ use crate::request::pretty;
 use crate::request::respond::Body;
 use crate::storage::store::{Store, Stored, WatchCache, spawn_watch_cache};
 
-/// How long a request waits for this server to know what an APIService says: it is at most a watch event behind.
+/// How long an APIService write waits to take effect on this server. The cache lags by at most one watch event.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(1);
-/// For an answer to a question of this server's own, as kube-apiserver waits.
+/// Timeout for the aggregator's own requests to an extension API server, as in kube-apiserver.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// Bytes of such an answer: several times what the OpenAPI document of Kubernetes itself takes.
+/// Maximum response size for the aggregator's own requests: several times the size of the Kubernetes OpenAPI document.
 const MAX_RESPONSE_BYTES: usize = 32 << 20;
 const HTTPS: u16 = 443;
-/// Who is asked on behalf of.
+/// The request header that carries the authenticated user.
 const USER: &str = "x-remote-user";
 const UID: &str = "x-remote-uid";
 const GROUP: &str = "x-remote-group";
 const EXTRA: &str = "x-remote-extra-";
-/// What clients may not say themselves.
+/// Prefix of the identity headers, which are stripped from client requests.
 const IDENTITY_HEADER_PREFIX: &str = "x-remote-";
-/// What cannot stand in a header's name.
+/// Characters that must be percent-encoded in a header name.
 const HEADER_NAME_ESCAPES: &AsciiSet = &CONTROLS
     .add(b' ')
     .add(b'"')
@@ -73,26 +74,26 @@ const HEADER_NAME_ESCAPES: &AsciiSet = &CONTROLS
     .add(b'{')
     .add(b'}');
 
-/// A server that answers for one version of a group.
+/// An extension API server that serves one API group version.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Remote {
-    /// The APIService's.
+    /// The name of the APIService.
     pub name: String,
     pub group: String,
     pub version: String,
     pub namespace: String,
     pub service: String,
     port: u16,
-    /// PEM in base64.
+    /// The `caBundle`, as base64-encoded PEM.
     ca_bundle: String,
     skip_tls_verify: bool,
     is_available: bool,
-    /// Those of the group and of the version.
+    /// `groupPriorityMinimum` and `versionPriority`.
     priority: (i64, i64),
 }
 
 impl Remote {
-    /// `None` where this program answers itself.
+    /// Parses an APIService. Returns `None` if it is served locally.
     pub fn of(api_service: &Value) -> Option<Remote> {
         if aggregation::is_local(api_service) {
             return None;
@@ -115,7 +116,7 @@ impl Remote {
         })
     }
 
-    /// What its certificate is for.
+    /// Returns the DNS name for which the server's certificate must be valid.
     fn host(&self) -> String {
         format!("{}.{}.svc", self.service, self.namespace)
     }
@@ -127,7 +128,7 @@ impl Remote {
 
 #[derive(Clone, Default)]
 pub(crate) struct ApiServices {
-    /// By the names of their APIServices.
+    /// The extension API servers, keyed by APIService name.
     remotes: Arc<BTreeMap<String, Arc<Remote>>>,
     revision: Revision,
 }
@@ -142,7 +143,7 @@ pub(crate) struct Aggregation {
 }
 
 impl Aggregation {
-    /// Starts following the APIServices of this replica.
+    /// Starts watching the APIServices on the local replica.
     pub fn start(store: Store, egress: Egress) -> Aggregation {
         let (sender, api_services) = watch::channel(ApiServices::default());
         Aggregation {
@@ -160,7 +161,7 @@ impl Aggregation {
         self.api_services.clone()
     }
 
-    /// Waits until what was written of APIServices at `revision` is known.
+    /// Waits until the cache reflects the APIService write at `revision`.
     pub async fn wait_for_revision(&self, revision: Revision) {
         let mut api_services = self.api_services.clone();
         let reached = api_services.wait_for(|api_services| api_services.revision >= revision);
@@ -172,7 +173,7 @@ impl Aggregation {
         }
     }
 
-    /// Who answers for a path, where that is not this program.
+    /// Returns the extension API server for a path, or `None` if the path is served locally.
     pub fn remote_for_path(&self, path: &str) -> Option<Arc<Remote>> {
         let api_services = self.api_services.borrow();
         if api_services.remotes.is_empty() {
@@ -190,7 +191,7 @@ impl Aggregation {
             .cloned()
     }
 
-    /// All of them, those first that clients are to look at first.
+    /// Returns all extension API servers in discovery priority order.
     fn remotes(&self) -> Vec<Arc<Remote>> {
         let mut remotes: Vec<Arc<Remote>> = self
             .api_services
@@ -227,7 +228,7 @@ impl WatchCache for watch::Sender<ApiServices> {
         events: &[Arc<Event>],
         _: Revision,
     ) -> Result<(), String> {
-        // There are few, and they change rarely.
+        // APIServices are few and rarely change, so reload them all.
         if !events.is_empty() {
             self.reload(store)?;
         }
@@ -235,7 +236,7 @@ impl WatchCache for watch::Sender<ApiServices> {
     }
 }
 
-/// Lets the server behind an APIService answer a request that has been authorized.
+/// Proxies an authorized request to an extension API server.
 pub(crate) async fn proxy_request(
     aggregator: &Aggregation,
     identity: &Identity,
@@ -271,7 +272,7 @@ pub(crate) async fn proxy_request(
     Ok(response)
 }
 
-/// The request as the server gets it.
+/// Builds the upstream request, replacing the client's credentials with identity headers.
 fn upstream_request(
     remote: &Remote,
     identity: &Identity,
@@ -299,7 +300,7 @@ fn upstream_request(
     Ok(upstream)
 }
 
-/// Names the server, and who asks it.
+/// Sets the `Host` header and the `X-Remote-*` identity headers.
 fn set_identity_headers(
     remote: &Remote,
     identity: &Identity,
@@ -334,7 +335,7 @@ fn set_identity_headers(
     Ok(())
 }
 
-/// Opens a connection on which this server shows who it is.
+/// Opens a TLS connection, authenticated with the front-proxy client certificate.
 async fn connect(
     aggregator: &Aggregation,
     remote: &Remote,
@@ -362,7 +363,7 @@ async fn connect(
         .unwrap_or_else(|_| Err("timed out".to_owned()))
 }
 
-/// A question of this server's own.
+/// Sends a GET request as the aggregator itself and returns the response body.
 pub(crate) async fn fetch(
     aggregator: &Aggregation,
     remote: &Remote,
@@ -406,7 +407,7 @@ async fn call(
     })
 }
 
-/// What cannot stand in a path.
+/// Characters that must be percent-encoded in a URL path.
 const PATH_ESCAPES: &AsciiSet = &CONTROLS
     .add(b' ')
     .add(b'"')
@@ -416,7 +417,8 @@ const PATH_ESCAPES: &AsciiSet = &CONTROLS
     .add(b'>')
     .add(b'?');
 
-/// What a server of others says at a path of a group, in whichever version it has; `None` where nobody serves the group.
+/// Fetches a path from the extension API server that serves the preferred version of `group`. Returns `None` if the
+/// group is not aggregated.
 pub(crate) async fn fetch_from_group(
     aggregator: &Aggregation,
     group: &str,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// Why an API could not be built.
+/// An invalid API server configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     #[error("the service account key is not a PKCS#8 P-256 private key in PEM: {0}")]
@@ -11,27 +11,28 @@ pub enum ConfigError {
     ServiceCidr { cidr: String, reason: String },
 }
 
-/// Bounds on what clients may ask of one server.
+/// Per-server limits on client connections and requests.
 #[derive(Clone, Debug)]
 pub struct Limits {
-    /// Connections at once. Each costs a task and TLS buffers of about 50 KB: 4,096 stay near 200 MB.
+    /// Maximum number of concurrent connections. Each uses a task and about 50 KB of TLS buffers, so 4,096 need about
+    /// 200 MB.
     pub max_connections: usize,
-    /// Bytes of one request's head over HTTP/1.1 and HTTP/2. Go's default is 1 MiB; no client of ours
-    /// sends more than a bearer token of a few KB.
+    /// Maximum size of a request's headers over HTTP/1.1 and HTTP/2. Go's default is 1 MiB, but our clients send no
+    /// more than a bearer token of a few KB.
     pub max_header_bytes: usize,
-    /// Bytes of one request body, and of one stored object: etcd's request limit, which manifests are
-    /// written against.
+    /// Maximum size of a request body and of a stored object. Matches etcd's request limit, which existing manifests
+    /// assume.
     pub max_object_bytes: usize,
-    /// A client must finish its TLS handshake and its request heads in this time.
+    /// Timeout for the TLS handshake and for reading request headers.
     pub header_timeout: Duration,
-    /// A request that is not a watch or stream is answered within this time, as kube-apiserver's default.
+    /// Timeout for requests other than watches and streams. The default matches kube-apiserver.
     pub request_timeout: Duration,
-    /// Requests worked on at once, or seats that these take: priority levels share them. Watches count until they have begun;
-    /// streams, and what exempt levels ask, do not. It is the sum of kube-apiserver's defaults.
+    /// Total concurrency limit in seats, shared by the API Priority and Fairness levels. Watches count only during
+    /// initialization; streams and exempt levels do not count. The default is the sum of kube-apiserver's defaults.
     pub max_requests: usize,
-    /// Requests at once on one HTTP/2 connection.
+    /// Maximum number of concurrent streams per HTTP/2 connection.
     pub max_concurrent_streams: u32,
-    /// How long open requests may take to finish once the server is asked to stop.
+    /// How long in-flight requests may take to finish during graceful shutdown.
     pub drain_timeout: Duration,
 }
 

@@ -1,8 +1,8 @@
-//! Objects of defined kinds between the form that they are kept in and the one that a request asks for.
+//! Custom resource conversion between the storage version and the requested version, including conversion webhooks.
 //!
-//! Built-in kinds need none of this: their objects are kept in one form, and the table of kinds has what shows them in
-//! another. A definition changes while its objects stay as they were written, so that each is brought to today's schema when
-//! it is read, and to the wanted version, by a webhook where the definition names one.
+//! Built-in kinds do not use this module: they have one storage version, and the kind table converts them. A CRD can
+//! change while its objects stay as written, so each object is pruned and defaulted against the current schema on read.
+//! It is then converted to the requested version, by webhook if the CRD specifies one.
 
 use serde_json::json;
 use trireme_model::kinds::Kind;
@@ -13,18 +13,18 @@ use crate::egress::{Egress, webhook};
 use crate::storage::document::Document;
 use crate::storage::store::Stored;
 
-/// Objects in one question: a page as kubectl asks for it.
+/// Maximum number of objects per ConversionReview. Matches kubectl's default page size.
 const MAX_BATCH_SIZE: usize = 500;
 const REVIEW: &str = "ConversionReview";
-/// What a webhook may change of an object's metadata.
+/// The only metadata fields that a conversion webhook may change.
 const MUTABLE_METADATA: [&str; 2] = ["labels", "annotations"];
 
-/// Whether objects have to be looked into before they are shown.
+/// Returns true if stored objects must be decoded and converted before they are served.
 pub(crate) fn is_needed(kind: &Kind) -> bool {
     kind.is_from_crd() && !kind.serves_stored_form()
 }
 
-/// One object as `kind` shows it.
+/// Converts one stored object to the version of `kind`.
 pub(crate) async fn document(
     egress: &Egress,
     kind: &Kind,
@@ -37,7 +37,7 @@ pub(crate) async fn document(
     Ok(Document::Value(converted.pop().unwrap_or_default()))
 }
 
-/// As many objects as there are, in their order, as `kind` shows them.
+/// Converts stored objects to the version of `kind`, preserving their order.
 pub(crate) async fn values(
     egress: &Egress,
     kind: &Kind,
@@ -55,7 +55,7 @@ pub(crate) async fn values(
     Ok(objects)
 }
 
-/// An object of `kind` as it is kept.
+/// Converts an object of `kind` to the storage version.
 pub(crate) async fn to_storage_version(
     egress: &Egress,
     kind: &Kind,
@@ -71,7 +71,7 @@ pub(crate) async fn to_storage_version(
     Ok(object)
 }
 
-/// An object of `kind` as it would be shown if it were kept: without what the stored version has no place for.
+/// Round-trips an object through the storage version, which drops the fields that would not be persisted.
 pub(crate) async fn round_trip(
     egress: &Egress,
     kind: &Kind,
@@ -86,13 +86,13 @@ pub(crate) async fn round_trip(
     Ok(object)
 }
 
-/// Whether an object is kept in another version than new ones are.
+/// Returns true if an object is stored in a version other than the current storage version.
 pub(crate) fn is_outdated(kind: &Kind, stored: &Stored) -> bool {
     let object = stored.value();
     object.is_ok_and(|object| meta::api_version(&object) != kind.stored().api_version())
 }
 
-/// Brings objects of a defined kind to the version of `kind`.
+/// Converts custom resources in place to the version of `kind`.
 pub(crate) async fn convert(
     egress: &Egress,
     kind: &Kind,
@@ -123,7 +123,7 @@ pub(crate) async fn convert(
     Ok(())
 }
 
-/// Has a webhook convert these objects.
+/// Converts one batch of objects by calling the conversion webhook.
 async fn call_webhook(
     egress: &Egress,
     webhook: &Value,
@@ -164,10 +164,10 @@ async fn call_webhook(
     Ok(())
 }
 
-/// The objects in an answer, where it is one to the question.
+/// Validates a ConversionReview response against the request and returns the converted objects.
 fn parse_response(review: &mut Value, version: &str, uid: &str) -> Result<Vec<Value>, String> {
     let (own, kind) = (meta::api_version(review), meta::kind(review));
-    // Older webhooks leave out what they answer to.
+    // v1beta1 webhooks may omit `apiVersion`, `kind` and `uid`.
     let strict = version == "v1";
     if strict && (own != "apiextensions.k8s.io/v1" || kind != REVIEW) {
         return Err(format!(
@@ -196,7 +196,7 @@ fn parse_response(review: &mut Value, version: &str, uid: &str) -> Result<Vec<Va
     }
 }
 
-/// The new form of an object, which stays the same object.
+/// Checks that a converted object keeps its identity, and restores all metadata except labels and annotations.
 fn validate_converted(old: &Value, mut new: Value, wanted: &str) -> Result<Value, String> {
     let version = meta::api_version(&new);
     if version != wanted {

@@ -1,28 +1,29 @@
-//! Kubernetes' REST API and its gRPC form (`trireme.v1.Resources`) over one replica, on one port.
+//! The API server: serves the Kubernetes REST API and its gRPC equivalent (`trireme.v1.Resources`) from one replica, on
+//! one port.
 //!
-//! In: HTTP requests (TLS, HTTP/1.1 and HTTP/2) or their socketless form ([`Api::handle`]), with the identity
-//! of a client certificate, or of a token: a service account's, a bootstrap token, or one that others sign.
-//! Out: objects, lists, tables, watch streams, or a `Status` in Kubernetes' own words.
+//! Requests arrive over TLS (HTTP/1.1 or HTTP/2) or in-process through [`Api::handle`]. They authenticate with a client
+//! certificate, a service account token, a bootstrap token or an OIDC token. Responses are objects, lists, tables,
+//! watch streams, or a `Status` with the same message as in Kubernetes.
 //!
-//! One handler set over the table of kinds (`trireme_model::kinds`): a path becomes a route, a route and
-//! a method become a typed request, a verb carries it out, the response encoder writes the result in the form that
-//! the client accepts. gRPC maps to the same typed requests.
+//! One set of handlers serves all kinds in `trireme_model::kinds`: the path is parsed into a route, the route and
+//! method into a typed request, a verb executes it, and the result is encoded in the format that the client accepts.
+//! gRPC maps to the same typed requests.
 //!
 //! The modules are layers. Each imports only those listed before it, which `cargo xtask tidy` checks: [`config`],
 //! [`metrics`], [`request`], [`storage`], [`egress`], [`auth`], [`filters`], [`conversion`], [`aggregation`],
 //! [`admission`], [`registry`], [`controllers`], [`endpoints`], [`server`].
 //!
 //! Invariants:
-//! - What is served besides the built-in kinds follows from the definitions that this server's replica has.
-//! - Every write passes authorization and the stages of [`admission`], and is one Raft command that carries its
-//!   precondition (the revision read); what was decided on a stale read becomes a conflict and is decided again.
-//! - A write that waits for an answer from outside holds nothing but its own object, and asks once for a decision.
-//! - Reads are linearizable unless the caller asked otherwise; so are refusals and writes that change nothing.
-//! - No request path blocks a thread, and expensive requests leave the runtime only through an [`Executor`]: without
-//!   one, the crate runs unchanged in the simulator.
+//! - The served custom resources are determined by the CRDs on the local replica.
+//! - Every write passes authorization and [`admission`], and is one Raft command with the revision that was read as its
+//!   precondition. A decision based on a stale read causes a conflict and is retried.
+//! - A write that waits for an external call holds nothing but its own object, and makes one call per decision.
+//! - Reads are linearizable unless the client requests otherwise. So are rejections and no-op writes.
+//! - No request blocks a thread, and expensive requests leave the runtime only through an [`Executor`]. Without one,
+//!   the crate runs unchanged in the simulator.
 //!
-//! Deliberately absent: decisions (controllers, scheduling), the terminal protocols of exec and port-forward
-//! (they are spliced to the node), certificates, and membership, whose gRPC service the server passes in.
+//! Out of scope: workload controllers and scheduling, the exec and port-forward protocols (proxied to the node),
+//! certificate management, and membership, whose gRPC service the server passes in.
 
 #![forbid(unsafe_code)]
 

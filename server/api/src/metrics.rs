@@ -1,4 +1,4 @@
-//! Counters in Prometheus' text form, under kube-apiserver's names where it has them.
+//! API server metrics in the Prometheus text format, using kube-apiserver's names where they exist.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -10,8 +10,8 @@ use trireme_raft::Replica;
 
 /// Upper bounds of the latency histogram, in seconds.
 const BUCKETS: [f64; 10] = [0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.5, 1.0, 5.0];
-/// Distinct (verb, resource, code) rows kept: every kind and subresource with every verb and the usual
-/// codes is below 1,000; beyond the limit requests are counted under resource `other`.
+/// Maximum number of distinct (verb, resource, code) series. All kinds and subresources with all verbs and the usual
+/// codes need fewer than 1,000. Beyond the limit, requests are counted under the resource `other`.
 const MAX_SERIES: usize = 4096;
 
 #[derive(Default)]
@@ -42,7 +42,7 @@ impl Histogram {
 struct Series {
     requests: BTreeMap<(&'static str, String, u16), u64>,
     latency: BTreeMap<&'static str, Histogram>,
-    /// By the webhook's name, and whether it answered.
+    /// Latency by webhook name and by whether the call succeeded.
     webhooks: BTreeMap<(String, bool), Histogram>,
 }
 
@@ -53,7 +53,7 @@ pub(crate) struct Metrics {
     watchers: Arc<AtomicI64>,
 }
 
-/// Counts one while it lives.
+/// A guard that increments a gauge until it is dropped.
 pub(crate) struct GaugeGuard(Arc<AtomicI64>);
 
 impl Drop for GaugeGuard {

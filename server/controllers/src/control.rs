@@ -1,4 +1,5 @@
-//! The controllers, one file each: level-triggered reconciliation of one key against a view.
+//! The built-in controllers, equivalent to kube-controller-manager. Each one is level-triggered and reconciles one key
+//! against a [`View`].
 
 mod backend;
 mod certificatecleaner;
@@ -65,16 +66,17 @@ use crate::view::{Object, View};
 pub(crate) use disruption::covers as budget_covers;
 pub use horizontalpodautoscaler::metric_queries;
 
-/// What the controllers must be told about the cluster.
+/// Cluster-wide settings that the controllers need.
 #[derive(Clone, Debug)]
 pub struct Configuration {
-    /// The cluster's certificate authority, PEM: published as `kube-root-ca.crt` in every namespace.
+    /// The cluster's CA certificate in PEM format, published as `kube-root-ca.crt` in every namespace.
     pub ca_pem: String,
-    /// Where nodes' pod ranges are cut from, such as `10.42.0.0/16`; after one of IPv6, one of IPv4 may follow a comma.
+    /// The CIDR from which node pod CIDRs are allocated, such as `10.42.0.0/16`. An IPv6 CIDR may be followed by a
+    /// comma and an IPv4 CIDR.
     pub cluster_cidr: String,
-    /// Prefix length of one node's range.
+    /// Prefix length of each node's pod CIDR.
     pub node_cidr_prefix: u8,
-    /// The cluster's ranges of IPv6, where it has that family.
+    /// The cluster's IPv6 CIDRs, if IPv6 is enabled.
     pub ipv6: Option<Ipv6>,
 }
 
@@ -89,13 +91,13 @@ impl Default for Configuration {
     }
 }
 
-/// A pure reconciler. `reconcile` may be called at any time and any number of times for any key,
-/// also one that does not exist: it answers what is still missing, and nothing when all is well.
+/// A pure reconciler. `reconcile` may be called at any time, any number of times and for any key, including one that
+/// does not exist. It returns the writes needed to reach the desired state, or an empty plan if there are none.
 pub trait Controller: Send + Sync {
     fn name(&self) -> &'static str;
 
-    /// Keys whose reconciliation a change may call for. `view` holds `after` already. On the first
-    /// fill every object is reported with `before` empty.
+    /// Returns the keys to reconcile after an object changed. `view` already contains `after`. During the initial list,
+    /// every object is reported with `before` set to `None`.
     fn enqueue(
         &self,
         view: &View,
@@ -104,7 +106,7 @@ pub trait Controller: Send + Sync {
         after: Option<&Object>,
     ) -> Vec<ObjectKey>;
 
-    /// Keys to look at when pods were measured anew ([`View::set_pod_usage`]).
+    /// Returns the keys to reconcile after new pod metrics arrived ([`View::set_pod_usage`]).
     fn enqueue_for_metrics(&self, _view: &View) -> Vec<ObjectKey> {
         Vec::new()
     }
@@ -112,7 +114,7 @@ pub trait Controller: Send + Sync {
     fn reconcile(&self, view: &View, key: &ObjectKey, seed: u64) -> Plan;
 }
 
-/// All controllers.
+/// Returns all built-in controllers.
 pub fn controllers(configuration: &Configuration) -> Vec<Box<dyn Controller>> {
     vec![
         Box::new(deployment::DeploymentController),
@@ -170,19 +172,21 @@ pub fn controllers(configuration: &Configuration) -> Vec<Box<dyn Controller>> {
     ]
 }
 
-/// Whether a namespace exists and is not being deleted.
+/// Returns true if the namespace exists and is not terminating.
 fn is_namespace_active(view: &View, name: &str) -> bool {
     view.namespace(name)
         .is_some_and(|namespace| namespace.metadata.deletion_timestamp.is_none())
 }
 
-/// Whether a namespace is being deleted: the API takes nothing new for it, so nothing is tried.
+/// Returns true if the namespace is terminating. The API server rejects new objects in it, so controllers do not try to
+/// create any.
 fn is_namespace_terminating(view: &View, name: &str) -> bool {
     view.namespace(name)
         .is_some_and(|namespace| namespace.metadata.deletion_timestamp.is_some())
 }
 
-/// The namespace to look at when it, or its object of one kind and name, changed.
+/// Returns the key of the namespace to reconcile if the changed object is that namespace, or is its object of kind
+/// `wanted` named `name`.
 fn enqueue_namespace(
     wanted: &Kind,
     name: &str,
@@ -202,20 +206,20 @@ fn enqueue_namespace(
     }
 }
 
-/// A typed object as the API takes it.
+/// Serializes a typed object to the JSON value that the API server accepts.
 pub(crate) fn object_value<T: Written>(object: &T) -> Value {
-    // Kubernetes' types are maps with text keys; serialising them cannot fail. Were that ever
-    // untrue, the API would refuse the null instead of storing half an object.
+    // Kubernetes types are maps with string keys, so serialization cannot fail. If it ever did, the API server would
+    // reject the null rather than store a partial object.
     object.write().unwrap_or_default()
 }
 
-/// Counts of zero are left out of statuses, as Kubernetes does.
+/// Returns `None` for 0, because Kubernetes omits zero counts from statuses.
 pub(crate) fn nonzero(count: i32) -> Option<i32> {
     (count != 0).then_some(count)
 }
 
-/// The time as statuses carry it: whole seconds. What is written must equal what is read back, or
-/// every comparison would find a difference.
+/// Truncates a timestamp to whole seconds, the precision of status fields. A written value must equal the value read
+/// back, or every comparison would find a difference.
 pub(crate) fn truncate_to_seconds(at: Timestamp) -> Timestamp {
     Timestamp::from_second(at.as_second()).unwrap_or(at)
 }

@@ -1,7 +1,7 @@
-//! Stable hashing and seeded choice: FNV-1a for what is stored (pod-template-hash must not change
-//! between versions), SplitMix64 for tie-breaks and name suffixes.
+//! Stable hashing and seeded randomness: FNV-1a for stored values (`pod-template-hash` must not change between
+//! releases), and SplitMix64 for tie-breaking and name suffixes.
 
-/// 64-bit FNV-1a.
+/// Returns the 64-bit FNV-1a hash.
 pub(crate) fn fnv1a(bytes: &[u8]) -> u64 {
     let mut hash = 0xcbf2_9ce4_8422_2325u64;
     for byte in bytes {
@@ -11,7 +11,7 @@ pub(crate) fn fnv1a(bytes: &[u8]) -> u64 {
     hash
 }
 
-/// One step of SplitMix64: a well mixed function of its input.
+/// Runs one step of SplitMix64, which returns a well-mixed function of its input.
 pub(crate) fn mix(value: u64) -> u64 {
     let mut z = value.wrapping_add(0x9e37_79b9_7f4a_7c15);
     z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -19,13 +19,14 @@ pub(crate) fn mix(value: u64) -> u64 {
     z ^ (z >> 31)
 }
 
-/// Kubernetes' alphabet for generated names: no vowels, so no words; no digits that look like letters.
+/// The Kubernetes alphabet for generated names. It omits vowels, to avoid forming words, and digits that look like
+/// letters.
 const NAME_ALPHABET: &[u8; 27] = b"bcdfghjklmnpqrstvwxz2456789";
 
-/// Five characters of the name alphabet drawn from `seed`.
+/// Returns five pseudo-random characters of the name alphabet, derived from `seed`.
 pub(crate) fn name_suffix(seed: u64) -> String {
-    // All from one number: callers draw the next seed by `mix`, too, and would get the same letters again,
-    // moved by one.
+    // Derive all characters from one number. Callers also advance the seed with `mix`, so mixing per character would
+    // repeat the previous suffix shifted by one.
     let mut state = mix(seed);
     let mut suffix = String::with_capacity(5);
     for _ in 0..5 {
@@ -35,8 +36,8 @@ pub(crate) fn name_suffix(seed: u64) -> String {
     suffix
 }
 
-/// A hash as Kubernetes writes them in names: decimal digits, each mapped into the name alphabet,
-/// so that a hash contains neither vowels nor look-alikes.
+/// Encodes a hash for use in a name, as Kubernetes does: each decimal digit is mapped into the name alphabet, which has
+/// no vowels or look-alike characters.
 pub(crate) fn encode_safe(hash: u64) -> String {
     (hash % 10_000_000_000)
         .to_string()
@@ -51,7 +52,7 @@ mod tests {
 
     #[test]
     fn stored_hash_is_stable() {
-        // A change here would roll out every Deployment of every cluster again.
+        // Changing these values would trigger a rollout of every Deployment in every cluster.
         assert_eq!(fnv1a(b""), 0xcbf2_9ce4_8422_2325);
         assert_eq!(fnv1a(b"a"), 0xaf63_dc4c_8601_ec8c);
         assert_eq!(encode_safe(1_234_567_890), "56789bcdf4");

@@ -1,4 +1,4 @@
-//! Claims for devices: what the scheduler and the controllers both read in them and do to them.
+//! Dynamic Resource Allocation (DRA): ResourceClaim helpers shared by the scheduler and the controllers.
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::Pod;
@@ -16,15 +16,16 @@ use crate::intent::{Action, Subresource};
 use crate::key::ObjectKey;
 use crate::view::View;
 
-/// Of a claim's name before its last five letters, so that the whole can be a label's value.
+/// Maximum length of a generated claim name before its dash and five-character suffix, so that the name is a valid
+/// label value.
 const MAX_NAME_PREFIX_BYTES: usize = 57;
 
-/// The key of something in a pod's namespace.
+/// Returns the key of an object in the pod's namespace.
 pub(crate) fn key_in_pod_namespace(pod: &Pod, name: &str) -> ObjectKey {
     ObjectKey::new(pod.metadata.namespace.clone().unwrap_or_default(), name)
 }
 
-/// The claims that a pod names, in its specification or its status.
+/// Returns the ResourceClaims that a pod references in its spec or status.
 pub(crate) fn used_by(pod: &Pod) -> impl Iterator<Item = ObjectKey> {
     let extended = pod
         .status
@@ -48,7 +49,7 @@ pub(crate) fn consumers(claim: &ResourceClaim) -> &[ResourceClaimConsumerReferen
         .unwrap_or_default()
 }
 
-/// Whether its devices are the scheduler's to give and to take back.
+/// Returns true if the claim has the finalizer that marks its allocation as managed by the scheduler.
 pub(crate) fn is_protected(claim: &ResourceClaim) -> bool {
     claim
         .metadata
@@ -58,7 +59,8 @@ pub(crate) fn is_protected(claim: &ResourceClaim) -> bool {
         .any(|it| it == FINALIZER)
 }
 
-/// Of a claim that is a pod's own. Its name follows from the pod and `variant`, so that nobody makes it twice.
+/// Returns the metadata for a claim generated for a pod. The name derives from the pod, `purpose` and `variant`, so the
+/// claim cannot be created twice.
 pub(crate) fn metadata_for(pod: &Pod, purpose: &str, variant: &str) -> ObjectMeta {
     let name = pod.metadata.name.clone().unwrap_or_default();
     let uid = pod.metadata.uid.clone().unwrap_or_default();
@@ -72,7 +74,7 @@ pub(crate) fn metadata_for(pod: &Pod, purpose: &str, variant: &str) -> ObjectMet
         name: Some(format!("{base}{suffix}")),
         generate_name: Some(base),
         namespace: pod.metadata.namespace.clone(),
-        // It saves the scheduler a write.
+        // Adding the finalizer now saves the scheduler a write.
         finalizers: Some(vec![FINALIZER.to_owned()]),
         owner_references: Some(vec![OwnerReference {
             api_version: "v1".to_owned(),
@@ -101,7 +103,7 @@ pub(crate) fn write_status(claim: &ResourceClaim) -> Action {
     }
 }
 
-/// Gives a claim the finalizer, or takes it away.
+/// Returns a patch that adds or removes the claim's finalizer.
 pub(crate) fn set_finalizer(claim: &ResourceClaim, present: bool) -> Action {
     let metadata = &claim.metadata;
     let others = metadata
@@ -139,7 +141,8 @@ pub(crate) fn reserve(claim: &mut ResourceClaim, pod: &Pod) {
     });
 }
 
-/// Ends the reservations of these uids. The devices go with the last one, unless they were given by hand.
+/// Removes the reservations of these pod UIDs. Removing the last one also deallocates the claim, unless it was
+/// allocated manually.
 pub(crate) fn release(claim: &ResourceClaim, uids: &[&str]) -> Action {
     let mut remaining = consumers(claim).to_vec();
     remaining.retain(|it| !uids.contains(&it.uid.as_str()));
@@ -153,7 +156,7 @@ pub(crate) fn release(claim: &ResourceClaim, uids: &[&str]) -> Action {
     write_status(&updated)
 }
 
-/// From when on a taint is too much for whoever has these tolerations; `None`: never.
+/// Returns the time from which these tolerations stop covering the taint, or `None` if they cover it indefinitely.
 pub(crate) fn toleration_expiry(
     taint: &DeviceTaint,
     tolerations: &[DeviceToleration],
@@ -171,7 +174,7 @@ pub(crate) fn toleration_expiry(
             && (it.operator.as_deref() == Some("Exists")
                 || it.value.as_deref().unwrap_or_default() == value)
     });
-    // One without an end comes first.
+    // `None` sorts first, so a toleration without a time limit wins.
     let Some(seconds) = matching.map(|it| it.toleration_seconds).min() else {
         return Some(Timestamp::MIN);
     };
@@ -184,7 +187,7 @@ pub(crate) fn toleration_expiry(
         .ok()
 }
 
-/// When the pods of a claim have to leave its devices, and why.
+/// Returns when the claim's pods must be evicted because of a device taint, and the reason.
 pub(crate) fn eviction(view: &View, claim: &ResourceClaim) -> Option<(Timestamp, String)> {
     let mut all = Vec::new();
     for result in results_of(claim) {

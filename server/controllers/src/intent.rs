@@ -1,5 +1,5 @@
-//! What a decision asks for: an action on one object, why, under which precondition, and the event
-//! that tells the user.
+//! The output of a reconciliation: a [`Plan`] of [`Intent`]s. Each intent is one action on one object, with its reason,
+//! its preconditions and the event to record.
 
 use std::collections::BTreeMap;
 
@@ -8,16 +8,16 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::Value;
 use trireme_model::kinds::Kind;
 
-/// The result of one decision.
+/// The result of one reconciliation or scheduling pass.
 #[derive(Clone, Debug, Default)]
 pub struct Plan {
-    /// In the order they matter. Intents of a higher [`Intent::wave`] are to be tried only when all
-    /// of the lower waves succeeded.
+    /// The writes to perform, most important first. An intent is attempted only after all intents of a lower
+    /// [`Intent::wave`] have succeeded.
     pub intents: Vec<Intent>,
-    /// Look at the same key again after this long even if nothing changes in the view.
+    /// Reconcile the same key again after this delay, even if the view does not change.
     pub requeue_after: Option<SignedDuration>,
-    /// Of an autoscaler: sizes that count as recommended from now on, whatever becomes of the intents. They go to
-    /// [`crate::View::note_recommended`].
+    /// Replica counts that an HPA recommended. The caller passes them to [`crate::View::record_recommendations`],
+    /// whether or not the intents succeed.
     pub recommended: Vec<i32>,
 }
 
@@ -30,60 +30,61 @@ impl Plan {
         self.intents.push(intent);
     }
 
-    /// Keeps the earliest of the wishes to be called again.
+    /// Requests another reconciliation after a delay. The earliest request wins.
     pub(crate) fn requeue(&mut self, after: SignedDuration) {
-        // A wish of zero would spin; one tick is the least a caller's timer can do anyway.
+        // A delay of zero would busy-loop, and the caller's timer cannot resolve less than one tick anyway.
         let after = after.max(SignedDuration::from_millis(1));
         self.requeue_after = Some(self.requeue_after.map_or(after, |now| now.min(after)));
     }
 }
 
-/// One wanted write.
+/// One write that a controller wants to perform.
 #[derive(Clone, Debug)]
 pub struct Intent {
-    /// Who decided: the event's reporting component and the field manager.
+    /// The controller's name, used as the event's reporting component and as the field manager.
     pub controller: &'static str,
-    /// Why, for the log and for `trireme explain`.
+    /// Why the write is needed, for logs and `trireme explain`.
     pub reason: String,
     pub action: Action,
-    /// Try this only after every intent of the plan with a lower wave succeeded; intents of equal
-    /// wave may run at the same time. Creations of many pods come in waves of 1, 2, 4, …, so a
-    /// template that can never be admitted costs one refused request and not hundreds.
+    /// Ordering group. The intent is attempted only after all intents of lower waves have succeeded, and intents of the
+    /// same wave may run concurrently. Pods are created in slow-start waves of 1, 2, 4 and so on, so a template that is
+    /// never admitted costs one rejected request rather than hundreds.
     pub wave: u32,
-    /// Recorded when the action succeeded (at once for [`Action::Record`]).
+    /// Event to record when the action succeeds, or immediately for [`Action::Record`].
     pub event: Option<EventRecord>,
-    /// Precondition: none of these may exist (looked up in the API, not in a view, which may not have
-    /// been told of them yet). If one does, drop the intent and look again.
+    /// Precondition: none of these objects may exist. They are looked up in the API server, because the view may be
+    /// stale. If one exists, the intent is dropped and the key is requeued.
     pub absent: Vec<Absent>,
-    /// Recorded when the action was refused for another reason than a conflict; the error's text is
-    /// appended to the message.
+    /// Event to record if the action fails for a reason other than a conflict. The error text is appended to its
+    /// message.
     pub failure_event: Option<EventRecord>,
 }
 
-/// An object that must be gone, or have another uid, for an intent to hold.
+/// An object that must not exist, or must have a different UID, for an intent to be executed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Absent {
     pub kind: Kind,
     pub namespace: String,
     pub name: String,
-    /// Empty where any object of the name counts.
+    /// The object's UID, or empty to match any object with that name.
     pub uid: String,
 }
 
 #[derive(Clone, Debug)]
 pub enum Action {
-    /// Create `object`, named already. "Already exists" means the view was stale: look again.
+    /// Creates `object`, which already has a name. An `AlreadyExists` error means that the view was stale, and the key
+    /// is requeued.
     Create {
         kind: Kind,
         namespace: String,
         object: Value,
     },
-    /// Replace the object; it carries uid and resourceVersion as its precondition.
+    /// Replaces the object. Its UID and resource version are preconditions.
     Update { kind: Kind, object: Value },
-    /// Replace the status; the object carries uid and resourceVersion as its precondition.
+    /// Replaces the object's status. Its UID and resource version are preconditions.
     UpdateStatus { kind: Kind, object: Value },
-    /// JSON merge patch; `metadata.uid` (and, where the result depends on what was read,
-    /// `metadata.resourceVersion`) in the patch is its precondition.
+    /// Applies a JSON merge patch. The preconditions are `metadata.uid` in the patch and, if the result depends on what
+    /// was read, `metadata.resourceVersion`.
     Patch {
         kind: Kind,
         namespace: String,
@@ -95,47 +96,47 @@ pub enum Action {
         kind: Kind,
         namespace: String,
         name: String,
-        /// Precondition.
+        /// UID precondition.
         uid: String,
-        /// Precondition, where the decision depended on the object's content.
+        /// Resource version precondition, set if the decision depends on the object's content.
         resource_version: Option<String>,
-        /// `None` leaves the object's own grace period in force.
+        /// Grace period override. `None` uses the object's own grace period.
         grace_seconds: Option<u64>,
         propagation: Propagation,
     },
-    /// The `binding` subresource of a pod, with the pod's uid as precondition.
+    /// Binds a pod through its `binding` subresource, with the pod's UID as a precondition.
     Bind {
         namespace: String,
         name: String,
         uid: String,
         node: String,
     },
-    /// The `finalize` subresource of a namespace: `object` is the namespace without the finalizer
-    /// in `spec.finalizers`, carrying uid and resourceVersion.
+    /// Writes a namespace's `finalize` subresource. `object` is the namespace with the finalizer removed from
+    /// `spec.finalizers`, and includes its UID and resource version.
     FinalizeNamespace { name: String, object: Value },
-    /// Lets a definition go when none of its objects is left: `patch` takes away the finalizer that kept it, with uid and
-    /// resourceVersion as its precondition.
+    /// Removes a CRD's cleanup finalizer once none of its custom resources remain. `patch` includes the UID and
+    /// resource version as preconditions.
     FinalizeCrd {
-        /// The kind of the objects, where it is served.
+        /// The kind of the CRD's custom resources, if it is served.
         objects: Option<Kind>,
         name: String,
         patch: Value,
     },
-    /// Puts a token of a service account into a Secret, which the token dies with.
+    /// Issues a service account token and stores it in a Secret. Deleting the Secret invalidates the token.
     PopulateTokenSecret {
         namespace: String,
-        /// The Secret's, with its uid as precondition.
+        /// The Secret's name. `uid` is a precondition.
         name: String,
         uid: String,
         account: String,
         annotations: BTreeMap<String, String>,
-        /// The cluster's authority, for those who use the token.
+        /// The cluster's CA certificate, for clients that use the token.
         ca_pem: String,
     },
-    /// Certifies what a CertificateSigningRequest asks for, or says in it why not. It carries uid and resourceVersion as its
-    /// precondition.
+    /// Signs a CertificateSigningRequest, or records in it why signing failed. Its UID and resource version are
+    /// preconditions.
     SignCsr { request: Value },
-    /// Nothing but the event.
+    /// Only records the intent's event.
     Record,
 }
 
@@ -147,7 +148,7 @@ pub enum Subresource {
 }
 
 impl Subresource {
-    /// As the path segment; empty for the object itself.
+    /// Returns the subresource's URL path segment, which is empty for the main resource.
     pub fn as_str(self) -> &'static str {
         match self {
             Subresource::Main => "",
@@ -165,7 +166,7 @@ pub enum Propagation {
 }
 
 impl Propagation {
-    /// As `propagationPolicy` in DeleteOptions.
+    /// Returns the value for `propagationPolicy` in `DeleteOptions`.
     pub fn as_str(self) -> &'static str {
         match self {
             Propagation::Background => "Background",
@@ -175,7 +176,7 @@ impl Propagation {
     }
 }
 
-/// What an event is about.
+/// The object that an event refers to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Regarding {
     pub kind: Kind,
@@ -196,7 +197,7 @@ impl Regarding {
         }
     }
 
-    /// As `involvedObject` of a core/v1 Event.
+    /// Returns the `involvedObject` reference for a core/v1 Event.
     pub fn reference(&self) -> Value {
         let mut reference = serde_json::json!({
             "apiVersion": self.kind.api_version(),
@@ -229,7 +230,7 @@ impl EventKind {
     }
 }
 
-/// An event to record; the executor aggregates repeats into counts.
+/// An event to record. The executor aggregates repeated events into a count.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EventRecord {
     pub regarding: Regarding,

@@ -1,11 +1,11 @@
-//! The name of an object within its kind.
+//! [`ObjectKey`]: the namespace and name that identify an object of a given kind.
 
 use std::fmt;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-/// Namespace and name; the namespace is empty for cluster-scoped kinds. Ordered by namespace first,
-/// so a namespace's objects are one range of a map.
+/// An object's namespace and name. The namespace is empty for cluster-scoped kinds. Keys sort by namespace first, so a
+/// namespace's objects are contiguous in an ordered map.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ObjectKey {
     pub namespace: String,
@@ -20,7 +20,7 @@ impl ObjectKey {
         }
     }
 
-    /// The key of a cluster-scoped object.
+    /// Returns the key of a cluster-scoped object.
     pub fn cluster(name: impl Into<String>) -> Self {
         Self::new("", name)
     }

@@ -1,4 +1,4 @@
-//! Label selectors on typed objects.
+//! Label selector matching for typed objects.
 
 use std::collections::BTreeMap;
 
@@ -10,8 +10,8 @@ fn label<'a>(metadata: &'a ObjectMeta, name: &str) -> Option<&'a str> {
     metadata.labels.as_ref()?.get(name).map(String::as_str)
 }
 
-/// Whether a label selector picks an object; an empty selector picks everything, an operator this
-/// program does not know picks nothing.
+/// Returns true if the label selector matches the object. An empty selector matches everything, and an unknown operator
+/// matches nothing.
 pub(crate) fn selects(selector: &LabelSelector, metadata: &ObjectMeta) -> bool {
     let by_labels = selector
         .match_labels
@@ -32,7 +32,7 @@ pub(crate) fn selects(selector: &LabelSelector, metadata: &ObjectMeta) -> bool {
         })
 }
 
-/// Whether a plain map of labels (a Service's selector) picks an object. An empty map picks nothing.
+/// Returns true if a plain label map, such as a Service's selector, matches the object. An empty map matches nothing.
 pub(crate) fn map_selects(selector: &Labels, metadata: &ObjectMeta) -> bool {
     !selector.is_empty()
         && selector

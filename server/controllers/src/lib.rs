@@ -1,20 +1,19 @@
-//! What the cluster should do next: the scheduler and the controllers as pure functions.
+//! The scheduler and the built-in controllers, as pure functions.
 //!
-//! **In:** a [`View`] of the cluster (typed objects and the indexes over them, fed by watches, with
-//! its own `now`), a key to look at, and a seed. **Out:** a [`Plan`]: [`Intent`]s, each with the
-//! action, its precondition (uid and resource version), the reason, and the event to record.
-//! Somebody else ([`trireme-server`]) carries intents out through the API, like any other client.
+//! **Input:** a [`View`] of the cluster (typed objects and indexes, fed by watches, with its own `now`), a key to
+//! reconcile, and a seed. **Output:** a [`Plan`] of [`Intent`]s, each with an action, its preconditions (UID and
+//! resource version), a reason and an event to record. `trireme-server` executes the intents through the API, like any
+//! other client.
 //!
-//! Kept here:
-//! - the same view, key and seed give the same plan (no clock, no random source, ordered maps);
-//! - at a fixpoint a plan holds no intents: statuses are compared before they are written;
-//! - a write made from a stale view is refused by its precondition, so it costs a retry and never
-//!   a wrong state;
-//! - the scheduler never gives a node more than it has, counting every earlier bind of the same plan;
-//! - a rollout never leaves the bounds of `maxSurge` and `maxUnavailable`.
+//! Invariants:
+//! - The same view, key and seed produce the same plan: there is no clock or random source, and all maps are ordered.
+//! - At a fixpoint, a plan has no intents, because statuses are compared before they are written.
+//! - A write based on a stale view fails its precondition, so it causes a retry and never an incorrect state.
+//! - The scheduler never overcommits a node, and accounts for all earlier bindings in the same plan.
+//! - A rollout always stays within `maxSurge` and `maxUnavailable`.
 //!
-//! Not here, on purpose: watching, queues, back-off, retries, aggregation of repeated events and
-//! the wait for one's own writes to come back. They belong to the loop that drives this crate.
+//! Watches, work queues, backoff, retries, event aggregation and waiting to observe completed writes are deliberately
+//! left to the loop that drives this crate.
 
 #![forbid(unsafe_code)]
 

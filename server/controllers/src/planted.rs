@@ -1,24 +1,25 @@
-//! Bugs that the simulator must find, each only while its switch is on. Nothing but the simulator switches one on; the
-//! switches are in every build, so that what is simulated is what ships.
+//! Injected bugs that the simulator must detect. Each is active only while it is enabled, and only the simulator
+//! enables them. They are compiled into every build, so that the simulated code is the code that ships.
 
 use std::cell::Cell;
 
-/// A bug, and the property that catches it.
+/// An injected bug. Each variant names the simulation property that detects it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u32)]
 pub enum Bug {
-    /// A StatefulSet takes away the object of a pod whose node is silent, as if nothing ran there any more. Property: a name
-    /// lives once, counted on nodes.
+    /// A StatefulSet force-deletes a pod on an unreachable node, although it may still be running. Property: at most
+    /// one pod with a given name runs across all nodes.
     SilentPodReplaced = 1,
-    /// A Job writes its status whatever was written since it was read. Property: every pod that ended well is counted.
+    /// A Job writes its status without a resource version precondition. Property: every succeeded pod is counted.
     StaleJobTrusted = 1 << 1,
-    /// A volume is for any claim of the name that it was reserved for. Property: nobody gets another claim's data.
+    /// A reserved PV matches any PVC of the same name, regardless of UID. Property: no PVC gets another PVC's data.
     ClaimUidIgnored = 1 << 2,
-    /// A budget counts on pods that were evicted, as long as the view shows them. Property: evictions leave enough pods.
+    /// A PodDisruptionBudget counts evicted pods as healthy while the view still shows them. Property: evictions leave
+    /// enough pods running.
     EvictionForgotten = 1 << 3,
 }
 
-/// Every planted bug with its name, for the simulator's command line.
+/// All injected bugs with their names on the simulator's command line.
 pub const ALL: &[(Bug, &str)] = &[
     (Bug::SilentPodReplaced, "silent-pod-replaced"),
     (Bug::StaleJobTrusted, "stale-job-trusted"),
@@ -27,7 +28,7 @@ pub const ALL: &[(Bug, &str)] = &[
 ];
 
 impl Bug {
-    /// Whose decisions it is in.
+    /// Returns the name of the controller that contains the bug.
     pub fn controller(self) -> &'static str {
         match self {
             Bug::SilentPodReplaced => "statefulset-controller",
@@ -38,12 +39,12 @@ impl Bug {
     }
 }
 
-// One a thread: a simulation is one thread, and tests beside each other do not meet.
+// Thread-local, because a simulation runs on one thread and parallel tests must not affect each other.
 thread_local! {
     static ON: Cell<u32> = const { Cell::new(0) };
 }
 
-/// Switches a bug on for what this thread decides.
+/// Enables a bug on the current thread.
 pub fn plant(bug: Bug) {
     ON.set(ON.get() | bug as u32);
 }

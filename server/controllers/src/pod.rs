@@ -1,4 +1,4 @@
-//! What a pod's status says about it.
+//! Pod status helpers: conditions, readiness and availability.
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Pod, PodCondition};
@@ -22,13 +22,13 @@ pub(crate) fn is_terminating(pod: &Pod) -> bool {
     pod.metadata.deletion_timestamp.is_some()
 }
 
-/// Neither finished nor being deleted: it counts as a replica. A pod that a lost node can not
-/// confirm the deletion of does not, so its replacement need not wait for the node.
+/// Returns true if the pod is neither finished nor terminating, and so counts as a replica. A pod stuck terminating on
+/// an unreachable node is not active, so its replacement need not wait for that node.
 pub(crate) fn is_active(pod: &Pod) -> bool {
     !is_finished(pod) && !is_terminating(pod)
 }
 
-/// When a pod ended, as exactly as is known.
+/// Returns the best available estimate of when a pod finished.
 pub(crate) fn finished_at(pod: &Pod) -> Option<Timestamp> {
     let status = pod.status.as_ref();
     let containers = status
@@ -51,14 +51,14 @@ pub(crate) fn finished_at(pod: &Pod) -> Option<Timestamp> {
         .or_else(|| metadata.creation_timestamp.as_ref().map(|at| at.0))
 }
 
-/// Since when the pod has been ready, if it is.
+/// Returns when the pod became ready, or `None` if it is not ready.
 pub(crate) fn ready_since(pod: &Pod) -> Option<Timestamp> {
     let ready = condition(pod, "Ready").filter(|ready| ready.status == "True")?;
     ready.last_transition_time.as_ref().map(|at| at.0)
 }
 
-/// Whether a ready pod has been so for `min_ready_seconds`; otherwise how long it still takes.
-/// A pod that is not ready is `Err(None)`.
+/// Returns `Ok` if the pod has been ready for `min_ready_seconds`. Otherwise returns the remaining time, or `Err(None)`
+/// if the pod is not ready.
 pub(crate) fn availability(
     pod: &Pod,
     min_ready_seconds: i32,

@@ -1,9 +1,9 @@
-//! The scheduler: which node each waiting pod goes to, or why it has to wait.
+//! The scheduler: assigns pending pods to nodes, or reports why they are unschedulable.
 //!
-//! One plan places many pods, in order of priority and age, and counts each placement before the
-//! next. Filters and scores are kube-scheduler's default plugins with its names, weights, rounding
-//! and words; of equally good nodes the seed chooses. As there, a large cluster is sampled: a pod
-//! looks at nodes until enough of them fit. Pods of a group that needs several at once have one turn together.
+//! One plan schedules many pods in order of priority and age, and accounts for each placement before the next.
+//! Filtering and scoring reproduce kube-scheduler's default plugins, including their names, weights, rounding and
+//! messages. The seed breaks ties. As in kube-scheduler, large clusters are sampled: the search stops once enough
+//! feasible nodes are found. The pods of a gang are scheduled together.
 
 mod cluster;
 mod cycle_state;
@@ -53,20 +53,20 @@ use round::{Decision, Round};
 pub(crate) use toleration::tolerates;
 pub use what_if::{Outcome, PodOutcome, WhatIfError, affects_placement, has_pods, simulate};
 
-/// The name pods ask for when they ask for this scheduler; an empty name means it too.
+/// The default scheduler's name. An empty `spec.schedulerName` also selects it.
 pub const SCHEDULER_NAME: &str = scheduler::DEFAULT;
 
-/// Most pods one plan looks at: the first of them should not wait for the last of a flood. The rest
-/// is for the next plan, which is asked for at once.
+/// Maximum number of bindings per plan, so that the first pods of a burst do not wait for the last. The rest are left
+/// to the next plan, which is requested immediately.
 const MAX_PODS_PER_PLAN: usize = 2000;
 
-/// Why a pod waits that somebody holds back.
+/// Condition message for a pod with scheduling gates.
 const GATED_MESSAGE: &str = "Scheduling is blocked due to non-empty scheduling gates";
 
-/// Why a pod waits that nobody holds back; events tell of it.
+/// Condition reason for a pod that fits on no node. Unlike gating, this also emits an event.
 const UNSCHEDULABLE: &str = "Unschedulable";
 
-/// Whether a change of an object of this kind may let a pod find its node.
+/// Returns true if a change to an object of this kind may make a pending pod schedulable.
 pub fn affects_scheduling(kind: &Kind) -> bool {
     [
         kinds::POD,
@@ -87,7 +87,7 @@ pub fn affects_scheduling(kind: &Kind) -> bool {
     .contains(&kind)
 }
 
-/// The kinds whose objects the scheduler looks at: a view that has them decides as the cluster does.
+/// Returns the kinds that the scheduler reads. A view with these kinds makes the same decisions as the cluster.
 pub fn required_kinds() -> [&'static Kind; 18] {
     [
         kinds::POD,
@@ -111,14 +111,14 @@ pub fn required_kinds() -> [&'static Kind; 18] {
     ]
 }
 
-/// Whether an object says which schedulers there are.
+/// Returns true if the object is the ConfigMap that defines the scheduler profiles.
 pub fn is_scheduler_config(kind: &Kind, key: &ObjectKey) -> bool {
     kind == kinds::CONFIG_MAP
         && key.name == scheduler::CONFIG_MAP
         && key.namespace == scheduler::CONFIG_NAMESPACE
 }
 
-/// The scheduler that a pod asks for; empty where it takes the default one.
+/// Returns the pod's `spec.schedulerName`, which is empty for the default scheduler.
 fn named_scheduler(pod: &Pod) -> &str {
     let spec = pod.spec.as_ref();
     let name = spec.and_then(|spec| spec.scheduler_name.as_deref());
@@ -140,7 +140,8 @@ fn priority(pod: &Pod) -> i32 {
         .unwrap_or(0)
 }
 
-/// Whose turn it is, the most important first and of equals the oldest. Those whose turn has not come are told so.
+/// Returns the scheduling queue, sorted by priority and then by age. Gated pods get their condition instead, and pods
+/// in backoff cause a requeue.
 fn queue<'a>(view: &'a View, plan: &mut Plan) -> Vec<QueueItem<'a>> {
     let mut queue: Vec<&Arc<Pod>> = Vec::new();
     let schedulers = view.schedulers();
@@ -175,7 +176,7 @@ fn queue<'a>(view: &'a View, plan: &mut Plan) -> Vec<QueueItem<'a>> {
     gang::queue_items(view, queue)
 }
 
-/// Places every pending pod it can.
+/// Schedules as many pending pods as possible.
 pub fn plan(view: &View, seed: u64) -> Plan {
     let mut plan = Plan::default();
     let queue = queue(view, &mut plan);
@@ -207,7 +208,8 @@ fn apply_decision(view: &View, pod: &Arc<Pod>, decision: Decision<'_>, plan: &mu
             node,
             pre_bind: None,
         } => plan.push(bind(pod, node)),
-        // Its room is kept in this plan and, as its turn comes as early, in the next.
+        // The pod's resources stay reserved in this plan, and again in the next because it keeps its position in the
+        // queue.
         Decision::Scheduled {
             pre_bind: Some(wanted),
             ..
@@ -257,7 +259,8 @@ fn bind(pod: &Pod, node: &str) -> Intent {
     .with_event(event)
 }
 
-/// Says in the pod's status why it waits, and on which node room is made for it, unless it says so already.
+/// Sets the pod's `PodScheduled` condition to `False` and updates its nominated node, unless both are already up to
+/// date.
 fn mark_not_scheduled(
     view: &View,
     pod: &Arc<Pod>,

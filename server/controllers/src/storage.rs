@@ -1,4 +1,4 @@
-//! Claims, volumes and classes, as the scheduler and the controllers both read them.
+//! PVC, PV and StorageClass helpers shared by the scheduler and the controllers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,20 +21,20 @@ use crate::planted::{self, Bug};
 use crate::scheduler::term_matches;
 use crate::view::View;
 
-/// How classes were named before there was a field for it.
+/// Legacy annotation that predates `storageClassName`.
 const CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
-/// On a claim: it has been bound.
+/// PVC annotation that marks binding as complete.
 pub(crate) const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
-/// On a claim or a volume: the controller chose the other one, no user did.
+/// Annotation on a PVC or PV that was bound by the controller rather than pre-bound by a user.
 pub(crate) const BOUND_BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";
-/// The provisioner of classes whose volumes somebody makes by hand.
+/// The provisioner name of classes whose volumes are created manually.
 pub(crate) const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
 
 pub(crate) fn annotation<'a>(metadata: &'a ObjectMeta, name: &str) -> Option<&'a str> {
     metadata.annotations.as_ref()?.get(name).map(String::as_str)
 }
 
-/// The claims that a pod mounts, and whether each is made for the pod.
+/// Returns the PVCs that a pod mounts, each with whether it belongs to an ephemeral volume.
 pub(crate) fn claims_of(pod: &Pod) -> impl Iterator<Item = (ObjectKey, bool)> + '_ {
     let name = pod.metadata.name.as_deref().unwrap_or_default();
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
@@ -45,14 +45,14 @@ pub(crate) fn claims_of(pod: &Pod) -> impl Iterator<Item = (ObjectKey, bool)> + 
     })
 }
 
-/// The claim that a volume is reserved for.
+/// Returns the PVC in a PV's `claimRef`.
 pub(crate) fn claim_of_volume(volume: &PersistentVolume) -> Option<ObjectKey> {
     let claim = volume.spec.as_ref()?.claim_ref.as_ref()?;
     let text = |text: &Option<String>| text.clone().unwrap_or_default();
     Some(ObjectKey::new(text(&claim.namespace), text(&claim.name)))
 }
 
-/// Whether a volume is reserved for this very claim. A reservation without uid is for any claim of that name.
+/// Returns true if the PV is reserved for this PVC. A `claimRef` without a UID matches any PVC of that name.
 pub(crate) fn is_reserved_for_claim(
     volume: &PersistentVolume,
     claim: &PersistentVolumeClaim,
@@ -67,18 +67,19 @@ pub(crate) fn reserved_uid(volume: &PersistentVolume) -> Option<&str> {
     claim.uid.as_deref().filter(|uid| !uid.is_empty())
 }
 
-/// What a volume says of the driver that it is of, if it is of one.
+/// Returns the PV's CSI source, if it is a CSI volume.
 pub(crate) fn csi_source(volume: &PersistentVolume) -> Option<&CSIPersistentVolumeSource> {
     volume.spec.as_ref()?.csi.as_ref()
 }
 
-/// The volume that an attachment is about.
+/// Returns the name of the PV that a VolumeAttachment refers to.
 pub(crate) fn attached_volume(attachment: &VolumeAttachment) -> &str {
     let source = &attachment.spec.source;
     source.persistent_volume_name.as_deref().unwrap_or_default()
 }
 
-/// Where the driver of a class has room for the volume of a claim; `None` where it does not say.
+/// Returns the CSIStorageCapacity objects that have enough space for the PVC, or `None` if the class's driver does not
+/// report capacity.
 pub(crate) fn sufficient_capacities(
     view: &View,
     class: &StorageClass,
@@ -99,7 +100,7 @@ pub(crate) fn sufficient_capacities(
     Some(all.filter(is_sufficient).cloned().collect())
 }
 
-/// The class that a claim names; an empty name asks for a volume without one.
+/// Returns the PVC's storage class name. An empty name requests a PV without a class.
 pub(crate) fn class_name(claim: &PersistentVolumeClaim) -> Option<&str> {
     let named = claim
         .spec
@@ -118,7 +119,7 @@ fn class_of_volume(volume: &PersistentVolume) -> &str {
         .unwrap_or_default()
 }
 
-/// The class of claims that name none: of several the youngest, as in Kubernetes.
+/// Returns the default StorageClass. If there are several, the newest wins, as in Kubernetes.
 pub(crate) fn default_class(view: &View) -> Option<&str> {
     let classes = view.objects.storage_classes.values();
     let is_default = |class: &&Arc<StorageClass>| {
@@ -140,19 +141,20 @@ pub(crate) fn class_of<'a>(
     view.storage_class(class_name(claim)?)
 }
 
-/// Whether claims of the class get their volumes when a pod needs them, so that it can go where it likes.
+/// Returns true if the class delays binding until a pod needs the PVC, so that the volume does not constrain the pod's
+/// placement.
 pub(crate) fn waits_for_consumer(class: &StorageClass) -> bool {
     class.volume_binding_mode.as_deref() == Some("WaitForFirstConsumer")
 }
 
-/// The volume that a claim has for good.
+/// Returns the name of the PVC's PV once binding is complete.
 pub(crate) fn bound_volume(claim: &PersistentVolumeClaim) -> Option<&str> {
     let name = claim.spec.as_ref()?.volume_name.as_deref()?;
     let bound = !name.is_empty() && annotation(&claim.metadata, BIND_COMPLETED).is_some();
     bound.then_some(name)
 }
 
-/// The node for which a claim's volume is to be made.
+/// Returns the node that the scheduler selected for provisioning the PVC's volume.
 pub(crate) fn selected_node(claim: &PersistentVolumeClaim) -> Option<&str> {
     annotation(&claim.metadata, SELECTED_NODE).filter(|node| !node.is_empty())
 }
@@ -165,7 +167,7 @@ pub(crate) fn has_mode(claim: &PersistentVolumeClaim, mode: &str) -> bool {
 
 type Amounts = BTreeMap<String, Amount>;
 
-/// The size among amounts; nothing where it is missing.
+/// Returns the `storage` quantity of a resource list, if present.
 pub(crate) fn size(amounts: Option<&Amounts>) -> Option<Quantity> {
     Quantity::parse(&amounts?.get("storage")?.0).ok()
 }
@@ -179,7 +181,7 @@ pub(crate) fn capacity(volume: &PersistentVolume) -> Option<&Amounts> {
     volume.spec.as_ref()?.capacity.as_ref()
 }
 
-/// Whether a volume can be reached from a node.
+/// Returns true if the node matches the PV's node affinity.
 pub(crate) fn is_accessible_from(volume: &PersistentVolume, node: &Node) -> bool {
     let affinity = volume
         .spec
@@ -191,8 +193,8 @@ pub(crate) fn is_accessible_from(volume: &PersistentVolume, node: &Node) -> bool
     })
 }
 
-/// Whether a volume is large enough for a claim and can be mounted as it wants; otherwise what is wrong, in Kubernetes'
-/// words.
+/// Checks that the PV has the size, volume mode and access modes that the PVC needs. The errors are worded as in
+/// Kubernetes.
 fn fits(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Result<(), &'static str> {
     let (Some(has), Some(wants)) = (volume.spec.as_ref(), claim.spec.as_ref()) else {
         return Err("the volume or the claim has no spec");
@@ -212,7 +214,7 @@ fn fits(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Result<(), 
     Ok(())
 }
 
-/// As [`fits`], and of the claim's class.
+/// Like [`fits`], but also checks that the storage classes match.
 pub(crate) fn satisfies(
     volume: &PersistentVolume,
     claim: &PersistentVolumeClaim,
@@ -224,13 +226,13 @@ pub(crate) fn satisfies(
     Ok(())
 }
 
-/// Volumes that a claim could have, the best first: one that is reserved for it alone, else those that are free with the
-/// fewest modes more than it asks for, and of these the smallest.
+/// Returns the PVs that could be bound to a PVC, best first. A PV that is reserved for the PVC is the only candidate.
+/// Otherwise the available PVs are sorted by fewest access modes and then by size.
 pub(crate) fn candidates<'a>(
     view: &'a View,
     claim: &PersistentVolumeClaim,
 ) -> Vec<&'a Arc<PersistentVolume>> {
-    // Who reserved it may have given it any class.
+    // A pre-bound PV may have any storage class.
     let reserved = view
         .volumes_for(&ObjectKey::of(&claim.metadata))
         .filter(|volume| volume.metadata.deletion_timestamp.is_none())
@@ -263,7 +265,7 @@ pub(crate) fn candidates<'a>(
     found
 }
 
-/// Why there is no directory that would do for a claim, whatever the node.
+/// Returns the reason that local-path provisioning cannot satisfy the PVC on any node, if there is one.
 pub(crate) fn local_path_error(
     class: &StorageClass,
     claim: &PersistentVolumeClaim,
@@ -291,7 +293,8 @@ pub(crate) fn local_path_error(
     None
 }
 
-/// Whether a volume for the claim can be made for a node. Whether another provisioner can do it, it alone knows.
+/// Returns true if a volume for the PVC can be provisioned on the node. An external provisioner is assumed to be able
+/// to.
 pub(crate) fn can_provision(
     class: &StorageClass,
     claim: &PersistentVolumeClaim,
@@ -316,7 +319,7 @@ pub(crate) fn can_provision(
         }
 }
 
-/// The first of the candidates that a node reaches and that nobody else was just given.
+/// Returns the first candidate that the node can access and that is not in `taken`.
 pub(crate) fn first_accessible<'a>(
     candidates: &'a [Arc<PersistentVolume>],
     node: &Node,
@@ -328,13 +331,13 @@ pub(crate) fn first_accessible<'a>(
     })
 }
 
-/// Gives a free volume to a claim.
+/// Returns a patch that reserves a PV for a PVC by setting its `claimRef`.
 pub(crate) fn reserve(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Action {
     let metadata = &claim.metadata;
     let mut patch = json!({
         "metadata": {
             "uid": volume.metadata.uid,
-            // Of two claims that want it, one gets it.
+            // This precondition ensures that only one of two competing PVCs gets the PV.
             "resourceVersion": volume.metadata.resource_version,
         },
         "spec": {"claimRef": {
@@ -345,7 +348,7 @@ pub(crate) fn reserve(volume: &PersistentVolume, claim: &PersistentVolumeClaim) 
             "uid": metadata.uid,
         }},
     });
-    // Where a user has reserved it, it stays reserved when the claim goes elsewhere.
+    // Do not annotate a PV that a user pre-bound, so that it stays reserved if the PVC binds elsewhere.
     if !is_reserved_for_claim(volume, claim) {
         patch["metadata"]["annotations"] = json!({BOUND_BY_CONTROLLER: "yes"});
     }

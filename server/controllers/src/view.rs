@@ -1,5 +1,6 @@
-//! The cluster as the decisions see it: typed objects behind `Arc` and the indexes over them, kept
-//! up to date change by change. A view never reads a clock: whoever feeds it sets [`View::set_now`].
+//! [`View`]: the cluster state that the controllers and the scheduler read, like an informer cache. It holds typed
+//! objects behind `Arc` and indexes over them, and is updated one change at a time. A view never reads the clock: its
+//! owner calls [`View::set_now`].
 
 mod certificate;
 mod crd;
@@ -44,15 +45,15 @@ pub use pod_metrics::{MetricQuery, MetricResponse, PodUsage};
 use usage::Usage;
 pub use usage::{HostPort, NodeUsage, PodDemand, Resources};
 
-/// One change of one object, as a watch delivers it.
+/// A change to one object, as delivered by a watch.
 #[derive(Clone, Debug)]
 pub enum Change {
-    /// Added or modified: the whole object.
+    /// The object was added or modified. Contains the whole object.
     Upsert(Value),
     Delete(ObjectKey),
 }
 
-/// What a change did, for [`crate::Controller::enqueue`].
+/// An object before and after a change, for [`crate::Controller::enqueue`].
 #[derive(Clone, Debug)]
 pub struct Transition {
     pub key: ObjectKey,
@@ -72,35 +73,36 @@ pub enum ViewError {
     Nameless { kind: String },
 }
 
-/// Back-off of a pod whose binding was refused, doubling: kube-scheduler's numbers.
+/// Initial backoff for a pod whose binding failed. It doubles up to the maximum, with kube-scheduler's defaults.
 const INITIAL_BINDING_BACKOFF: SignedDuration = SignedDuration::from_secs(1);
 const MAX_BINDING_BACKOFF: SignedDuration = SignedDuration::from_secs(10);
 
-/// See the module's page.
+/// An indexed, in-memory snapshot of the cluster, with its own current time.
 #[derive(Clone, Debug)]
 pub struct View {
     now: Timestamp,
-    /// What is served: other kinds' objects cannot be looked up.
+    /// The served kinds. Objects of other kinds cannot be looked up.
     kinds: Arc<Kinds>,
     pub(crate) objects: Objects,
     pub(crate) index: Indexes,
     pub(crate) usage: Usage,
     pub(crate) heartbeats: Heartbeats,
-    /// Nodes that are not there while pods are bound to them, and since when by the view's time.
+    /// Missing nodes that still have pods bound to them, each with the view time when that was first observed.
     absent_nodes: BTreeMap<String, Timestamp>,
-    /// Pods bound by a plan of ours whose binding the watch has not shown yet: uid and node.
+    /// Assumed pods: those that this scheduler has bound but whose binding the watch has not delivered yet, with their
+    /// UID and node.
     assumed: BTreeMap<ObjectKey, (String, String)>,
-    /// Pods whose binding was refused: how often in a row, and until when they wait.
+    /// Pods whose binding failed, with the number of consecutive failures and the end of their backoff.
     failed_bindings: BTreeMap<ObjectKey, (u32, Timestamp)>,
-    /// The last refusal of a controller's write by the API, until one of its writes succeeds.
+    /// The last API error for each controller and key, kept until one of its writes succeeds.
     failures: BTreeMap<(&'static str, ObjectKey), String>,
     metrics: Option<PodMetrics>,
-    /// Of each autoscaler.
+    /// The scaling history of each HPA.
     scaling_histories: BTreeMap<ObjectKey, ScalingHistory>,
 }
 
 impl View {
-    /// An empty view of a cluster that serves the built-in kinds.
+    /// Creates an empty view of a cluster that serves the built-in kinds.
     pub fn new(now: Timestamp) -> Self {
         Self {
             now,
@@ -118,12 +120,12 @@ impl View {
         }
     }
 
-    /// The table of what is served. Each of [`Kinds::watchable`] has to be listed and watched to feed the view.
+    /// Returns the served kinds. To feed the view, list and watch each kind in [`Kinds::watchable`].
     pub fn kinds(&self) -> &Arc<Kinds> {
         &self.kinds
     }
 
-    /// Takes over another table. Objects of kinds that are gone are forgotten: nobody can ask for them any more.
+    /// Replaces the served kinds, and drops the objects of kinds that were removed.
     pub fn set_kinds(&mut self, kinds: Arc<Kinds>) {
         let watched: BTreeSet<Kind> = kinds.watchable().into_iter().collect();
         let removed: Vec<Kind> = self
@@ -142,18 +144,18 @@ impl View {
         }
     }
 
-    /// The time all decisions on this view are made at.
+    /// Returns the current time for all decisions based on this view.
     pub fn now(&self) -> Timestamp {
         self.now
     }
 
-    /// Moves the view's time. Time that runs backwards is ignored.
+    /// Advances the view's time. An earlier time is ignored.
     pub fn set_now(&mut self, now: Timestamp) {
         self.now = self.now.max(now);
     }
 
-    /// Takes in one change. Answers what changed (both sides empty when an unknown object was
-    /// deleted); a malformed object leaves the view as it was.
+    /// Applies one change and returns the object before and after it. Both are `None` if an unknown object was deleted.
+    /// A malformed object leaves the view unchanged.
     pub fn update(&mut self, kind: &Kind, change: Change) -> Result<Transition, ViewError> {
         match change {
             Change::Upsert(value) => {
@@ -182,7 +184,7 @@ impl View {
         }
     }
 
-    /// [`View::update`] for an object that is typed already.
+    /// Like [`View::update`], for an object that is already decoded.
     pub fn upsert(&mut self, object: Object) -> Transition {
         let object = match object {
             Object::Pod(pod) => Object::Pod(self.with_assumption(pod)),
@@ -200,7 +202,7 @@ impl View {
         }
     }
 
-    /// After a change of a node, or of a pod on it.
+    /// Updates `absent_nodes` after a change to a node or to a pod bound to it.
     fn track_absent_node(&mut self, object: &Object) {
         let name = match object {
             Object::Node(node) => node.metadata.name.as_deref(),
@@ -215,13 +217,13 @@ impl View {
         }
     }
 
-    /// Since when pods have been bound to a node that is not there, by the view's time.
+    /// Returns the view time since which the node has been missing while pods are bound to it.
     pub(crate) fn absent_since(&self, node: &str) -> Option<Timestamp> {
         self.absent_nodes.get(node).copied()
     }
 
-    /// Counts the pod on `node` from now on, before the watch shows the binding: call it when a
-    /// [`crate::Action::Bind`] is sent, so that the next plan does not hand the same room out again.
+    /// Treats the pod as bound to `node` before the watch delivers the binding. Call this when sending a
+    /// [`crate::Action::Bind`], so that the next plan does not allocate the same resources again.
     pub fn assume(&mut self, pod: &ObjectKey, uid: &str, node: &str) {
         let Some(existing) = self.objects.pods.get(pod).cloned() else {
             return;
@@ -234,8 +236,8 @@ impl View {
         self.upsert(Object::Pod(existing));
     }
 
-    /// Takes an assumption back: the binding was refused. The pod is pending again, but the scheduler
-    /// leaves it alone for a while, so that one pod that can not be bound does not keep it busy.
+    /// Reverts an assumption after the binding failed. The pod becomes pending again, with a backoff so that an
+    /// unbindable pod does not keep the scheduler busy.
     pub fn forget_assumed(&mut self, pod: &ObjectKey) {
         if self.assumed.remove(pod).is_none() {
             return;
@@ -258,8 +260,8 @@ impl View {
         }
     }
 
-    /// Notes that the API refused a write of `controller` for `key` (`None`: one succeeded), for
-    /// conditions such as `ReplicaFailure`.
+    /// Records the API error from a write by `controller` for `key`, or clears it if `error` is `None`. Conditions such
+    /// as `ReplicaFailure` report it.
     pub fn record_failure(
         &mut self,
         controller: &'static str,
@@ -272,7 +274,7 @@ impl View {
         };
     }
 
-    /// Until when a pod whose binding was refused is left alone.
+    /// Returns when the backoff of a pod whose binding failed ends, if it is still in backoff.
     pub(crate) fn backs_off_until(&self, pod: &ObjectKey) -> Option<Timestamp> {
         let (_, until) = self.failed_bindings.get(pod)?;
         (*until > self.now).then_some(*until)
@@ -284,7 +286,8 @@ impl View {
             .map(String::as_str)
     }
 
-    /// The watch may still show an assumed pod unbound, for another change of it.
+    /// Reapplies an assumed binding, because the watch may deliver another change to the pod that still shows it
+    /// unbound.
     fn with_assumption(&mut self, pod: Arc<Pod>) -> Arc<Pod> {
         let key = ObjectKey::of(&pod.metadata);
         let Some((uid, node)) = self.assumed.get(&key) else {

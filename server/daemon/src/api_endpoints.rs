@@ -1,4 +1,4 @@
-//! The endpoints of the `kubernetes` Service: the leader lists the servers that can serve API requests.
+//! Endpoint reconciler for the `kubernetes` Service: the leader publishes the servers that can serve API requests.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use tokio_util::sync::CancellationToken;
 use trireme_api::Api;
 use trireme_raft::{Replica, ReplicaStatus};
 
-/// Also the time that a new leader gives its followers to respond for the first time.
+/// Interval between updates. It is also the time that a new leader allows for its followers' first response.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the API addresses of the voters that respond to the leader and are not waiting for a snapshot.
@@ -28,7 +28,7 @@ fn ready_addresses(status: &ReplicaStatus) -> Vec<SocketAddr> {
         .collect()
 }
 
-/// Keeps the endpoints up to date until `ended`.
+/// Keeps the endpoints up to date until shutdown.
 pub async fn publish(replica: Arc<Replica>, api: Arc<Api>, shutdown: CancellationToken) {
     let mut published = Vec::new();
     let status = replica.status();

@@ -1,7 +1,7 @@
-//! What a server is above its replica, joined as it always is: the API with the discovery service beside it, the
-//! mesh that follows the objects, and compaction.
+//! Assembles the parts of a server above its Raft replica: the API server with the xDS service, the mesh informer, and
+//! compaction.
 //!
-//! Needs neither a directory nor TLS, so that simulated servers are made of the same parts in the same way.
+//! It needs neither a data directory nor TLS, so simulated servers are built from the same parts in the same way.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,31 +14,33 @@ use trireme_xds_server::{Ads, MeshSource, Registry};
 
 use crate::{compaction, mesh, workload_certs};
 
-/// What there has to be before.
+/// The inputs of [`assemble`].
 pub struct AssemblyInputs {
-    /// The server's.
+    /// The server's name.
     pub name: String,
-    /// The gRPC services in it are served beside the discovery service.
+    /// API server configuration. Its gRPC services are served together with the xDS service.
     pub api: ApiConfig,
-    /// This server's mesh, still empty.
+    /// This server's mesh configuration source, initially empty.
     pub source: MeshSource,
-    /// Of the workloads that are configured here.
+    /// Registry of the workloads that are connected to this server for xDS.
     pub registry: Arc<Registry>,
-    /// How long a revision stays readable.
+    /// How long a revision stays readable before it is compacted.
     pub history: Duration,
 }
 
-/// Runs until the token that it was made with is cancelled.
+/// The assembled components. Their tasks run until the token passed to [`assemble`] is cancelled.
 pub struct Assembly {
     pub api: Arc<Api>,
-    /// Changes when conditions of the mesh's objects are to be looked at again.
+    /// Signals that the status conditions of mesh objects need to be recomputed.
     pub conditions: watch::Receiver<u64>,
     pub mesh_informer: JoinHandle<()>,
     pub compaction: JoinHandle<()>,
 }
 
+/// Builds the API server and starts the mesh informer and compaction.
+///
 /// # Errors
-/// Where the API's configuration is wrong.
+/// If the API configuration is invalid.
 pub fn assemble(
     inputs: AssemblyInputs,
     shutdown: CancellationToken,

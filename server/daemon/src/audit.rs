@@ -1,7 +1,7 @@
-//! The audit log's file and its policy.
+//! Audit log backend: writes the log file and reloads the audit policy.
 //!
-//! A thread of its own writes the lines. No request waits for it: what a slow or full disk does not take in time is lost, which
-//! is said once, and counted for `/metrics`.
+//! A dedicated thread writes the lines, so requests never wait for it. Lines that a slow or full disk cannot take in
+//! time are dropped, which is logged once and counted in `/metrics`.
 
 mod rotation;
 
@@ -19,31 +19,31 @@ use trireme_model::audit::Policy;
 use rotation::RotatingFile;
 pub use rotation::Rotation;
 
-/// Bytes of lines that wait for the disk: some ten seconds of a busy server's.
+/// Maximum size of the queued lines: about ten seconds of a busy server's output.
 const MAX_QUEUED_BYTES: usize = 32 << 20;
-/// Written at once, where so much waits.
+/// Target size of one write, if that much is queued.
 const BATCH_BYTES: usize = 64 << 10;
-/// Between looks at whether the policy's file has changed.
+/// Interval between checks of the policy file for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
-/// A server that ends waits so long for its last lines.
+/// How long a server waits at shutdown for queued lines to be written.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 #[derive(Clone, Debug)]
 pub struct AuditOptions {
-    /// `-` is standard output.
+    /// Path of the log file; `-` means standard output.
     pub log: PathBuf,
-    /// The standard one where there is none.
+    /// Path of the policy file; `None` for the default policy.
     pub policy: Option<PathBuf>,
     pub rotation: Rotation,
 }
 
-/// What the writer and those who write to it know of each other.
+/// State shared between the writer thread and the request handlers.
 #[derive(Default)]
 struct Shared {
     queued_bytes: AtomicUsize,
     lost: AtomicU64,
-    /// That lines are lost has been said.
+    /// True if the current loss of lines has been logged.
     loss_logged: AtomicBool,
 }
 
@@ -87,7 +87,7 @@ impl AuditLog for Queue {
     }
 }
 
-/// Writes until nobody can send any more.
+/// Writes lines until all senders are dropped.
 fn write(mut file: RotatingFile, lines: &Receiver<Vec<u8>>, shared: &Shared) {
     while let Ok(mut batch) = lines.recv() {
         let mut count = 1;
@@ -107,15 +107,17 @@ fn write(mut file: RotatingFile, lines: &Receiver<Vec<u8>>, shared: &Shared) {
     }
 }
 
-/// An audit log that is written.
+/// A running audit log.
 pub struct AuditBackend {
     pub audit: Arc<Audit>,
     shared: Arc<Shared>,
 }
 
 impl AuditBackend {
+    /// Loads the policy, opens the log file and starts the writer thread.
+    ///
     /// # Errors
-    /// Where the policy is wrong, by field, or the file cannot be written.
+    /// If the policy is invalid (the error names the field) or the file cannot be opened.
     pub fn start(options: &AuditOptions, shutdown: CancellationToken) -> Result<AuditBackend> {
         let mut text = String::new();
         let policy = match &options.policy {
@@ -151,7 +153,7 @@ impl AuditBackend {
         Ok(AuditBackend { audit, shared })
     }
 
-    /// Waits for the lines that were noted before, for a while.
+    /// Waits, up to a timeout, for the queued lines to be written.
     pub async fn flush(&self) {
         let queued = || self.shared.queued_bytes.load(Ordering::Relaxed);
         let written = async {
@@ -159,7 +161,7 @@ impl AuditBackend {
                 tokio::time::sleep(FLUSH_POLL_INTERVAL).await;
             }
         };
-        // What is left by then is lost with the disk that does not take it.
+        // Lines that are still queued after the timeout are lost.
         let _ = tokio::time::timeout(FLUSH_TIMEOUT, written).await;
     }
 }
@@ -171,7 +173,8 @@ fn parse(text: &str) -> Result<Policy> {
     })
 }
 
-/// Takes over what changes in the policy's file. One that is wrong is told of once, and the last that was good goes on.
+/// Reloads the policy whenever its file changes. An invalid policy is logged once, and the last valid one stays in
+/// effect.
 async fn reload_policy(
     audit: Arc<Audit>,
     path: PathBuf,
@@ -183,7 +186,7 @@ async fn reload_policy(
             () = tokio::time::sleep(RELOAD_INTERVAL) => {}
             () = shutdown.cancelled() => return,
         }
-        // Away for a moment while an editor replaces it.
+        // The file may be missing briefly while an editor replaces it.
         let Ok(latest) = std::fs::read_to_string(&path) else {
             continue;
         };
@@ -268,7 +271,7 @@ mod tests {
 
     #[test]
     fn full_disk_only_drops_lines() {
-        // Writes there fail as on a full disk.
+        // Writes to `/dev/full` fail as on a full disk.
         let file = RotatingFile::open("/dev/full".as_ref(), Rotation::default()).unwrap();
         let (lines, receiver) = channel();
         let shared = Arc::new(Shared::default());

@@ -1,4 +1,4 @@
-//! The file that says whom else this server believes about who users are, read again when it changes.
+//! Loads the `--authentication-config` file, which lists trusted OIDC issuers, and reloads it when it changes.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use anyhow::{Context, Result, bail};
 use tokio_util::sync::CancellationToken;
 use trireme_api::Api;
 
-/// Between two looks at the file.
+/// Interval between checks of the file for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
 
 fn read(file: &Path) -> Result<String> {
@@ -16,7 +16,7 @@ fn read(file: &Path) -> Result<String> {
         .with_context(|| format!("failed to read --authentication-config {}", file.display()))
 }
 
-/// Reads it for the first time. With one that has faults a server does not start.
+/// Loads the file at startup and returns its contents. An invalid file prevents the server from starting.
 pub(crate) fn load(api: &Api, file: &Path) -> Result<String> {
     let text = read(file)?;
     if let Err(errors) = api.set_authentication_config(&text) {
@@ -26,7 +26,7 @@ pub(crate) fn load(api: &Api, file: &Path) -> Result<String> {
     Ok(text)
 }
 
-/// Believes what the file says until the server ends. Where it has faults or is gone, what it said before goes on.
+/// Reloads the file until shutdown. If it is invalid or missing, the previous configuration stays in effect.
 pub(crate) async fn reload_on_change(
     api: Arc<Api>,
     file: PathBuf,

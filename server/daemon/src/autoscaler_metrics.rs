@@ -1,4 +1,4 @@
-//! What pods use and what adapters measure, asked while there is an autoscaler that wants to know.
+//! Polls pod resource metrics and custom and external metrics for HorizontalPodAutoscalers, as long as any exist.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,9 +15,10 @@ use trireme_controllers::{MetricQuery, MetricResponse, ObjectKey, PodUsage, View
 use trireme_model::quantity::Quantity;
 use trireme_model::{kinds, meta};
 
-/// As often as Kubernetes' autoscaler looks.
+/// Poll interval, the same as the sync period of Kubernetes' autoscaler.
 const POLL_INTERVAL: Duration = Duration::from_secs(15);
-/// Namespaces asked about at once, whose nodes are asked once for all, and questions to adapters.
+/// Maximum number of concurrent namespace lists, which share their requests to nodes, and of concurrent adapter
+/// queries.
 const CONCURRENT_LISTS: usize = 8;
 
 pub struct Usage {
@@ -25,7 +26,7 @@ pub struct Usage {
     pub answers: BTreeMap<MetricQuery, MetricResponse>,
 }
 
-/// The one measurement that is under way, and when the next is due.
+/// The poll that is in progress, if any, and the time of the next one.
 #[derive(Default)]
 pub struct MetricsPoller {
     next: Option<Instant>,
@@ -33,12 +34,13 @@ pub struct MetricsPoller {
 }
 
 impl MetricsPoller {
-    /// When to call [`Measurement::begin_if_due`] next; `None` while nobody wants to know.
+    /// Returns when to call [`MetricsPoller::begin_if_due`] next, or `None` if there is no autoscaler or a poll is
+    /// running.
     pub fn due(&self) -> Option<Instant> {
         self.next.filter(|_| self.running.is_empty())
     }
 
-    /// A new autoscaler does not wait for its turn.
+    /// Makes a poll due immediately, so that a new autoscaler does not wait for the next interval.
     pub fn poll_now(&mut self) {
         self.next = Some(Instant::now());
     }
@@ -61,7 +63,7 @@ impl MetricsPoller {
         }
     }
 
-    /// What came out of the one that is under way; `None` at once while none is.
+    /// Waits for the running poll and returns its result. Returns `None` immediately if none is running.
     pub async fn finished(&mut self) -> Option<Usage> {
         crate::control_loop::resume_panic(self.running.join_next().await?)
     }
@@ -71,7 +73,8 @@ impl MetricsPoller {
     }
 }
 
-/// All pods of these namespaces that are measured. Where the API does not answer there are none: autoscalers say so.
+/// Returns the metrics of all pods in these namespaces. If the API fails, they are omitted, which the autoscalers
+/// report.
 async fn measure(client: Client, namespaces: BTreeSet<String>) -> BTreeMap<ObjectKey, PodUsage> {
     let lists = namespaces.into_iter().map(|namespace| {
         let client = client.clone();
@@ -94,7 +97,7 @@ async fn measure(client: Client, namespaces: BTreeSet<String>) -> BTreeMap<Objec
     lists.iter().flatten().filter_map(read).collect()
 }
 
-/// What adapters say. Questions that there is none for are left out.
+/// Queries the metrics adapters. Queries for which no adapter is registered are omitted.
 async fn answers(
     api: Arc<Api>,
     queries: BTreeSet<MetricQuery>,
@@ -115,7 +118,7 @@ async fn answers(
         .await
 }
 
-/// Of a MetricValueList or an ExternalMetricValueList, whose values have no object.
+/// Extracts the values of a MetricValueList, or of an ExternalMetricValueList, whose values have no object name.
 fn values(list: &Value) -> Vec<(String, i64)> {
     let items = list["items"].as_array().into_iter().flatten();
     let value = |item: &Value| {

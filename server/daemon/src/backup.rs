@@ -1,14 +1,14 @@
-//! Backups: everything that a cluster has stored, in one file.
+//! Backups: the entire cluster state in one file.
 //!
 //! ```text
 //! trireme backup 1
-//! {"taken": "2026-01-31T12:00:00Z", "revision": 1234, …}       a line of JSON: Header
-//! the state's keys and values, each behind its length in four bytes, compressed with zstd; the length FFFFFFFF ends them
-//! SHA-256 of all that
+//! {"taken": "2026-01-31T12:00:00Z", "revision": 1234, …}   (one line of JSON: Header)
+//! zstd stream of keys and values, each with a 4-byte length prefix; length FFFFFFFF ends it
+//! SHA-256 of everything above
 //! ```
 //!
-//! Credentials are no part of it: what is made of a backup is a new cluster, with an authority and a token of its own. What
-//! opens the Secrets in it is, unless it was asked to be left out.
+//! A backup contains no credentials: restoring it creates a new cluster with its own CA and join token. It does contain
+//! the encryption key for Secrets, unless that was explicitly omitted.
 
 mod file;
 mod restore;
@@ -30,7 +30,8 @@ use crate::directory::Identity;
 use crate::secrets::ENCRYPTION_CLUSTER_VERSION;
 use crate::secrets::root::Root;
 
-/// Writes what the replica has applied. Behind a read barrier, that is all that was acknowledged before.
+/// Writes a backup of the replica's applied state. After a read barrier, that includes all previously acknowledged
+/// writes.
 pub(crate) fn write(
     replica: &Replica,
     identity: &Identity,

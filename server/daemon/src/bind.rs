@@ -1,4 +1,4 @@
-//! Gives pods their nodes: many in a call, and several calls at once.
+//! Executes the scheduler's pod bindings in batches, with several calls in flight.
 
 use futures_util::StreamExt;
 use trireme_client::{Client, Error, EventRecorder, v1};
@@ -7,14 +7,16 @@ use trireme_model::kinds::Kinds;
 
 use crate::execute::{Failure, Outcome, execute_intent, report_result};
 
-/// Pods in one call. A call costs about as much as binding one pod does, and is answered when the last has its node.
+/// Number of pods per call. A call costs about as much as binding one pod, and returns when its last pod is bound.
 const PODS_PER_CALL: usize = 128;
-/// Calls under way at once: while one waits for the disks, the others are decided on. Users' writes find room between them.
+/// Number of concurrent calls: while one waits for the disk, the others are processed. The limit leaves capacity for
+/// users' writes.
 const MAX_CONCURRENT_CALLS: usize = 4;
-/// Bindings of one part under way at once where each is a call: all parts together then have as many as other plans.
+/// Concurrency per batch when each binding is a separate call. All batches together then have the same concurrency as
+/// other plans.
 const FALLBACK_CONCURRENCY: usize = 16;
 
-/// Carries out intents that are all bindings.
+/// Executes intents that are all bindings.
 pub(crate) async fn bind_all(
     client: &Client,
     recorder: &EventRecorder,
@@ -64,7 +66,7 @@ async fn bind_batch(
     let rejections = match client.bind_all(bindings.collect()).await {
         Ok(rejections) => rejections,
         Err(error) if error.is_unknown_call() => {
-            // A server of an older release, while a cluster is upgraded.
+            // During an upgrade, the server may run an older release without batch binding.
             let results = futures_util::stream::iter(intents)
                 .map(|intent| execute_intent(&client, recorder, kinds, intent))
                 .buffer_unordered(FALLBACK_CONCURRENCY);

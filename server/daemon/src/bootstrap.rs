@@ -1,4 +1,4 @@
-//! The first server: makes the authorities, the token and its own credentials.
+//! Cluster bootstrap: the first server creates the CAs, the join token and its own credentials.
 
 use crate::cluster::serving_addresses;
 use crate::directory::{Directory, DirectoryError, Identity};
@@ -17,8 +17,8 @@ pub enum BootstrapError {
     Tls(#[from] trireme_client::TlsError),
 }
 
-/// Writes everything a first server needs into its directory. Identity last: a run that was killed
-/// before that begins again.
+/// Writes everything that a first server needs to its data directory. The identity is written last, so that an
+/// interrupted bootstrap starts over.
 pub fn bootstrap(directory: &Directory, identity: &Identity) -> Result<(), BootstrapError> {
     let cluster = CertificateAuthority::generate("trireme-cluster-ca")?;
     let peer = CertificateAuthority::generate("trireme-peer-ca")?;
@@ -32,8 +32,8 @@ pub fn bootstrap(directory: &Directory, identity: &Identity) -> Result<(), Boots
     Ok(())
 }
 
-/// Serving and peer certificates of a server that holds the authorities. Called again at a start
-/// when they have passed half of their life.
+/// Issues the serving and peer certificates of a server that holds the CA keys. Called again at startup if they are
+/// past half of their lifetime.
 pub fn issue_server_certificates(
     directory: &Directory,
     identity: &Identity,
@@ -60,7 +60,7 @@ pub fn issue_server_certificates(
     Ok(())
 }
 
-/// The host names and addresses in a server's own addresses.
+/// Returns the server's name and the hosts of its API and peer addresses.
 pub fn own_addresses(identity: &Identity) -> Vec<String> {
     let mut own = vec![identity.name.clone()];
     for address in [&identity.api_address, &identity.peer_address] {

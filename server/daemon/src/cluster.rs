@@ -1,4 +1,5 @@
-//! `trireme.v1.Cluster`: how machines join, how servers become members, and who is well.
+//! The `trireme.v1.Cluster` gRPC service: joining, Raft membership, certificate renewal, CA rotation, backups and
+//! server health.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,14 +30,14 @@ use crate::secrets::{Keyring, root};
 use crate::token::{self as tokens, TokenRejection};
 use crate::{dual_stack_cidr, renewal};
 
-/// How long one server waits for another's word on its health.
+/// Timeout for fetching another server's status.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(1500);
-/// Learners that have not caught up in this time are left as learners, to be asked for again.
+/// A learner that has not caught up within this time stays a learner, and the caller must retry.
 const PROMOTE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Entries that a healthy follower may lag behind the leader.
+/// Maximum number of log entries by which a healthy follower may trail the leader.
 const HEALTHY_LAG_ENTRIES: u64 = 1000;
 
-/// What every server of the cluster knows and hands to those that join.
+/// Implements the service, with the cluster settings and keys that joining machines receive.
 pub struct ClusterService {
     pub directory: Directory,
     pub identity: ServerIdentity,
@@ -128,8 +129,8 @@ impl Cluster for ClusterService {
                 let secrets_key =
                     secrets_key.map_err(|error| Status::internal(error.to_string()))?;
                 reply.secrets_key = secrets_key.unwrap_or_default();
-                // A server that was wiped comes back under another id (a wiped voter that keeps
-                // its id has forgotten its votes). 48 bits: read well, do not collide.
+                // A wiped server must rejoin under a new ID, because it has lost the record of its votes. 48 random
+                // bits are readable and do not collide.
                 reply.server_id = rand::random::<u64>() >> 16 | 1;
             }
             join_request::Role::Unspecified => {
@@ -333,15 +334,15 @@ impl Cluster for ClusterService {
 }
 
 impl ClusterService {
-    /// The token of this server's own directory, which its leader's duties have yet to publish.
+    /// Returns true if `token` is the one in this server's data directory and the leader has not published it yet.
     fn awaits_publication(&self, token: &JoinToken) -> bool {
         let own = self.directory.read("token").ok().flatten();
         let published = self.directory.read(TOKEN_PUBLISHED).ok().flatten();
         published.is_none() && own.and_then(|own| own.parse().ok()).as_ref() == Some(token)
     }
 
-    /// A node that joins takes over the Node of its name, as a machine that was set up anew does. One that lives at
-    /// another address is somebody else's.
+    /// Rejects a join if a Ready node with the same name has another address. Otherwise the joining machine takes over
+    /// the Node object, as a reinstalled machine does.
     fn check_node_name_available(&self, request: &JoinRequest) -> Result<(), Status> {
         let node = renewal::node(&self.replica, &request.name)?.unwrap_or_default();
         let entry = |list: &str, kind: &str, field: &str| {
@@ -408,7 +409,7 @@ impl ClusterService {
         }
     }
 
-    /// The leader's API address when it is another server; `None` when it is this one.
+    /// Returns the leader's API address, or `None` if this server is the leader.
     fn other_leader(&self) -> Result<Option<String>, Status> {
         let status = self.replica.status();
         let Some(leader) = status.leader else {
@@ -425,8 +426,8 @@ impl ClusterService {
         Ok(Some(member.api_address.clone()))
     }
 
-    /// A server that comes back with an empty disk keeps its name and address but has a new id:
-    /// the old one leaves the membership first. A name at another address is somebody else's.
+    /// Removes the old member when a wiped server rejoins with the same name and address but a new ID. The same name at
+    /// another address is rejected.
     async fn remove_previous_incarnation(&self, server: &Server) -> Result<(), Status> {
         let status = self.replica.status();
         for (id, member) in &status.members {
@@ -445,7 +446,7 @@ impl ClusterService {
     }
 }
 
-/// The names and addresses that clients know an API server by.
+/// Returns the DNS names and IP addresses for an API server's serving certificate.
 pub fn serving_addresses(identity: &ServerIdentity, own: &[String]) -> Vec<String> {
     let mut names = vec![
         "localhost".to_owned(),
@@ -462,7 +463,7 @@ pub fn serving_addresses(identity: &ServerIdentity, own: &[String]) -> Vec<Strin
     names
 }
 
-/// The address of Service `kubernetes`: the first of the first range.
+/// Returns the cluster IP of the `kubernetes` Service: the first address of the primary Service CIDR.
 fn first_address(cidr: &str) -> Option<String> {
     let primary: IpRange = cidr.split(',').next()?.parse().ok()?;
     Some(primary.at(1).to_string())
@@ -497,7 +498,7 @@ fn addresses(request: &JoinRequest) -> Vec<String> {
     addresses
 }
 
-/// Names become certificate subjects and object names: a DNS-1123 subdomain.
+/// Checks that `name` is a DNS-1123 subdomain, because it is used in certificate subjects and object names.
 fn check_name(name: &str) -> Result<(), Status> {
     let valid = !name.is_empty()
         && name.len() <= 63

@@ -1,5 +1,5 @@
-//! Compaction: the leader forgets what is older than the history that is kept, five minutes unless told
-//! otherwise, as kube-apiserver asks of etcd.
+//! Compaction: the leader discards revisions that are older than the retention period (five minutes by default), as
+//! kube-apiserver does with etcd.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -9,10 +9,10 @@ use tokio_util::sync::CancellationToken;
 use trireme_raft::Replica;
 use trireme_state::Command;
 
-/// Revisions are noted this many times in the length of the history, so that it is exact to a tenth.
+/// Number of revision samples per retention period, which makes the retention accurate to a tenth.
 const SAMPLES: u32 = 10;
 
-/// Runs until cancelled, on every server, so that one that becomes the leader knows what is old.
+/// Runs until cancelled. Every server takes samples, so that a new leader knows which revisions are old.
 pub async fn run(replica: Arc<Replica>, history: Duration, shutdown: CancellationToken) {
     let mut samples = VecDeque::new();
     let leadership = replica.leadership();

@@ -1,5 +1,5 @@
-//! Tells the authors of Istio's objects what is wrong with them, and those of Ingresses where they are
-//! reached: the leader writes the statuses that server/mesh finds.
+//! Mesh status controller: the leader writes the validation conditions of Istio objects and the addresses of Ingresses,
+//! as computed by `server/mesh`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,18 +16,18 @@ use trireme_xds_server::MeshSource;
 use crate::event;
 use crate::execute::execute;
 
-/// The least time between two looks at all objects. A burst of changes (`kubectl apply` of a
-/// directory) is looked at once, when what refers to what is there.
+/// Minimum interval between passes over all objects. A burst of changes, such as `kubectl apply` of a directory, is
+/// evaluated once, after the objects that refer to each other all exist.
 const DEBOUNCE_INTERVAL: Duration = Duration::from_millis(500);
-/// After a write was refused, by a quota or a policy, which seldom changes its mind at once.
+/// Delay after a write was rejected. A quota or policy is unlikely to accept an immediate retry.
 const REJECTION_BACKOFF: Duration = Duration::from_secs(3);
 /// Events expire after an hour. A warning that still applies is recorded again before that.
 const WARNING_INTERVAL: Duration = Duration::from_secs(30 * 60);
 
-/// UID of the object, reason and message.
+/// Identifies a warning: the object's UID, the reason and the message.
 type WarningKey = (String, &'static str, String);
 
-/// Records the warnings that are not in `recorded`, and leaves the current ones in it.
+/// Records the warnings that are not in `recorded`, and replaces its contents with the current ones.
 fn record_new(
     recorder: &EventRecorder,
     recorded: &mut BTreeSet<WarningKey>,
@@ -48,8 +48,7 @@ fn record_new(
     }
 }
 
-/// Runs until `ended`, while this server leads. `changes` is marked when something has changed
-/// that conditions depend on.
+/// Runs while this server is the leader. `changes` signals that an input of the conditions has changed.
 pub async fn run(
     client: Client,
     recorder: EventRecorder,
@@ -73,7 +72,7 @@ pub async fn run(
             () = shutdown.cancelled() => return,
         }
         if settled {
-            // Let a burst come in.
+            // Wait for the rest of a burst.
             settled = false;
             continue;
         }
@@ -87,8 +86,8 @@ pub async fn run(
             settled = true;
             continue;
         }
-        // Looked at again after a pause: by then the view has seen what was written, and a write
-        // from a stale view was refused by its precondition.
+        // Another pass follows after a delay. By then the view includes these writes, and any write based on a stale
+        // view has failed its precondition.
         let outcome = execute(&client, &recorder, &kinds, plan).await;
         if let Some(rejection) = outcome.rejection {
             tracing::warn!(rejection, "failed to update the status of mesh objects");

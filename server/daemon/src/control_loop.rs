@@ -1,10 +1,10 @@
-//! The one loop: observe → decide → execute, run by the server that leads.
+//! The control loop (observe, decide, execute), which runs the scheduler and all controllers on the leader.
 //!
-//! A key is decided by one controller at a time, never while its last plan is being carried out, and
-//! not before the view has seen what that plan wrote: a stale view cannot create anything twice.
+//! A controller never reconciles a key while the key's last plan is executing, or before the view includes that plan's
+//! writes. A stale view therefore cannot create anything twice.
 //!
-//! The loop has a thread of its own: a plan for thousands of pods takes longer than Raft's heartbeats may be late. Its writes are
-//! tasks like all others.
+//! The loop has its own thread, because planning for thousands of pods would delay Raft heartbeats for too long. Its
+//! writes run as ordinary tasks.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -30,20 +30,20 @@ use crate::execute::{Outcome, execute, is_binding};
 use crate::informer::{self, Informer, InformerUpdate};
 use crate::{csr_signer, stored};
 
-/// Plans carried out at once. Each holds its own writes in flight; more would only queue in Raft.
+/// Maximum number of plans that execute concurrently. Each has its own writes in flight; more would only queue in Raft.
 const MAX_CONCURRENT_PLANS: usize = 64;
-/// Back-off of a key whose plan was refused, doubling.
+/// Initial delay of the exponential backoff for a key whose plan failed.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(20);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
-/// Plans of the scheduler whose bindings are written while the next one is made. What it decides on counts them as bound; were
-/// there more, a pod that is refused would hear of it late.
+/// Maximum number of scheduler plans whose bindings are in flight while the next plan is computed. The view assumes
+/// that those pods are bound; with more plans, a rejected binding would be noticed late.
 const MAX_BINDING_PLANS: usize = 4;
-/// Pause of the scheduler after a write was refused that was no binding.
+/// Delay of the scheduler after a failed write other than a binding.
 const SCHEDULER_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// When nothing wakes the loop earlier: clocks of conditions are looked at this often at least.
+/// Maximum time between loop iterations, so that time-based conditions are checked even if nothing happens.
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A controller's index and the key that it looks at.
+/// A work item: a controller's index and the key to reconcile.
 type WorkItem = (usize, ObjectKey);
 
 struct ControlLoop {
@@ -51,31 +51,31 @@ struct ControlLoop {
     recorder: EventRecorder,
     view: View,
     controllers: Vec<Box<dyn Controller>>,
-    /// Index past the controllers': the scheduler, whose key is always the empty one.
+    /// Index of the scheduler, one past the last controller's. Its key is always empty.
     scheduler: usize,
-    /// Bindings that are to be written next.
+    /// Binding plans that are waiting to be executed.
     bindings: VecDeque<Plan>,
-    /// Those and the ones that are being written.
+    /// Number of binding plans that are waiting or executing.
     pending_binding_plans: usize,
-    /// The scheduler rests as long as its last plan took: where pods wait that fit nowhere, every change would call for a plan,
-    /// and nothing else would have a core.
+    /// The scheduler pauses for as long as its last plan took. With unschedulable pods, every change triggers a plan,
+    /// which would otherwise starve everything else of CPU.
     scheduler_paused_until: Instant,
     ready: BTreeSet<WorkItem>,
     delayed: BTreeSet<(Instant, WorkItem)>,
-    /// When an item is due, to keep one delay for each.
+    /// Due time of each delayed item, so that an item has at most one delay.
     due: BTreeMap<WorkItem, Instant>,
-    /// Being carried out; true when something changed meanwhile.
+    /// Items whose plan is executing. The value is true if the item was queued again meanwhile.
     busy: BTreeMap<WorkItem, bool>,
-    /// The revision of the last plan's writes, where the view has not reached it.
+    /// Revision of each item's last writes, until the view has reached it.
     unobserved_writes: BTreeMap<WorkItem, Revision>,
-    /// Consecutive refusals.
+    /// Number of consecutive failures of each item.
     failures: BTreeMap<WorkItem, u32>,
-    /// The revision that the view shows.
+    /// The view's current revision.
     view_revision: Revision,
     measurement: MetricsPoller,
 }
 
-/// Runs until `ended`; the caller starts it when this server has become the leader.
+/// Runs the control loop until cancelled. The caller starts it when this server becomes the leader.
 pub async fn run(
     api: Arc<Api>,
     client: Client,
@@ -87,7 +87,7 @@ pub async fn run(
     shutdown: CancellationToken,
 ) {
     let (runtime, shutdown) = (Handle::current(), shutdown.child_token());
-    // A thread does not end by being dropped.
+    // Dropping this future does not stop the thread, so cancel it explicitly.
     let _cancel_on_drop = shutdown.clone().drop_guard();
     let thread = tokio::task::spawn_blocking(move || {
         let control = ControlLoop::new(client, recorder, &configuration);
@@ -96,7 +96,7 @@ pub async fn run(
     resume_panic(thread.await);
 }
 
-/// A panic is our own bug; the process must not go on half.
+/// Propagates a task's panic. A panic is a bug, and the process must not continue with part of it stopped.
 pub(crate) fn resume_panic<T>(joined: Result<T, JoinError>) -> Option<T> {
     match joined {
         Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
@@ -160,7 +160,7 @@ impl ControlLoop {
                 Some(finished) = running.join_next() => self.finish(finished),
                 () = tokio::time::sleep_until(wake) => {}
             }
-            // However much news there is.
+            // Collect finished plans on every iteration, so that a stream of updates cannot starve them.
             while let Some(finished) = running.try_join_next() {
                 self.finish(finished);
             }
@@ -189,7 +189,7 @@ impl ControlLoop {
         self.measurement.stop().await;
     }
 
-    /// When there is something to decide although nothing happens.
+    /// Returns the time at which the loop must run even if no event arrives.
     fn next_wakeup(&self) -> Instant {
         let delayed = self.delayed.first().map(|(due, _)| *due);
         let resume_at = self
@@ -227,7 +227,7 @@ impl ControlLoop {
         }
     }
 
-    /// Takes a change into the view and queues whom it concerns.
+    /// Applies a change to the view and queues the affected items.
     fn observe(&mut self, kind: &Kind, change: Change) {
         let transition = match self.view.update(kind, change) {
             Ok(transition) => transition,
@@ -251,7 +251,7 @@ impl ControlLoop {
         }
     }
 
-    /// Pods were measured anew.
+    /// Queues the items that depend on pod metrics, after new metrics have arrived.
     fn queue_measured(&mut self) {
         for index in 0..self.controllers.len() {
             for key in self.controllers[index].enqueue_for_metrics(&self.view) {
@@ -303,7 +303,7 @@ impl ControlLoop {
         }
     }
 
-    /// The scheduler has something to decide, and rests.
+    /// Returns true if the scheduler is queued but paused.
     fn is_scheduler_paused(&self) -> bool {
         let item = (self.scheduler, ObjectKey::default());
         self.ready.contains(&item) && self.scheduler_paused_until > Instant::now()
@@ -348,7 +348,7 @@ impl ControlLoop {
         plan
     }
 
-    /// The next plan that holds something to do.
+    /// Reconciles queued items until one produces a non-empty plan, and returns it.
     fn decide(&mut self) -> Option<(WorkItem, Plan)> {
         loop {
             if let Some(bindings) = self.bindings.pop_front() {
@@ -379,8 +379,8 @@ impl ControlLoop {
         }
     }
 
-    /// A refused key waits for its delay even when something changes, so that a write which is
-    /// refused again and again costs one request in each interval.
+    /// Returns true if the item is in backoff. It then waits even if something changes, so a write that keeps failing
+    /// costs one request per interval.
     fn backing_off(&self, item: &WorkItem) -> bool {
         self.failures.contains_key(item)
             && self.due.get(item).is_some_and(|due| *due > Instant::now())
@@ -404,18 +404,18 @@ impl ControlLoop {
         let failed = outcome.conflict || outcome.rejection.is_some();
         if item.0 > self.scheduler {
             self.pending_binding_plans -= 1;
-            // The view makes the refused pods wait (View::forget); the others must not.
+            // The view backs off the pods whose binding failed; the other pods must not wait.
             if failed {
                 self.queue((self.scheduler, ObjectKey::default()));
             }
             return;
         }
-        // Also of a plan that failed in part: the next must not give away what this one has given.
+        // This also applies to a partially failed plan: the next plan must not allocate what this one has allocated.
         if let Some(written) = outcome.written.filter(|it| *it > self.view_revision) {
             self.unobserved_writes.insert(item.clone(), written);
         }
         if failed && item.0 == self.scheduler {
-            // What was refused calls for another look when it changes.
+            // If the rejected object has changed, retry immediately.
             if changed {
                 self.ready.insert(item);
             } else {

@@ -1,5 +1,5 @@
-//! This server's own certificates, and the administrator's: issued by the server itself, which has the authorities' keys, and
-//! issued again while it runs.
+//! Certificate rotation for a server: issues its own certificates and the administrator's with the CA keys that it
+//! holds, and renews them while it runs.
 
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, SystemTime};
@@ -15,29 +15,30 @@ use crate::bootstrap::issue_server_certificates;
 use crate::directory::{Directory, Identity};
 use crate::kubeconfig::kubeconfig;
 
-/// Longest wait for the next look: the machine may have slept, or its clock been set.
+/// Maximum interval between checks, in case the machine was suspended or its clock was changed.
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
-/// After a renewal that failed, as for want of disk space.
+/// Delay after a failed renewal, for example on a full disk.
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 pub struct Credentials {
     pub directory: Directory,
     pub identity: Identity,
     pub peer_ca: Arc<CertificateAuthority>,
-    /// Whom this server believes at its API, and others at theirs.
+    /// The CAs that this server trusts, for its API clients and for other servers' APIs.
     pub trust: Arc<TrustStore>,
     ca: RwLock<Arc<CertificateAuthority>>,
-    /// Counts the authorities that this server has had.
+    /// Number of CA rotations since startup.
     ca_rotations: watch::Sender<u64>,
-    /// Shown to clients, and to other servers' APIs.
+    /// The certificate that is presented to clients and to other servers' APIs.
     pub server: Arc<ReloadableCertificate>,
-    /// Shown to peers.
+    /// The certificate that is presented to Raft peers.
     pub peer: Arc<ReloadableCertificate>,
     lifetime: Duration,
 }
 
 impl Credentials {
-    /// Those in the directory; what is due is issued first, so that a server starts after any time, and where it has moved.
+    /// Loads the credentials from the data directory. Certificates are reissued first if they are due or the server's
+    /// address has changed, so a server can start after any downtime.
     pub fn open(
         directory: &Directory,
         identity: &Identity,
@@ -70,23 +71,23 @@ impl Credentials {
         })
     }
 
-    /// By which it certifies.
+    /// Returns the current signing CA.
     pub fn ca(&self) -> Arc<CertificateAuthority> {
         let ca = self.ca.read();
         ca.unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Tells of each authority that takes the place of another.
+    /// Returns a receiver that is notified of each CA rotation.
     pub fn ca_rotations(&self) -> watch::Receiver<u64> {
         self.ca_rotations.subscribe()
     }
 
-    /// Certifies by another authority from now on, itself first.
+    /// Switches to a new signing CA, and reissues this server's certificates with it.
     pub fn rotate_ca(&self, ca: &Credential) -> Result<()> {
         let next = CertificateAuthority::from_pem(&ca.certificate_pem, &ca.key_pem)?;
         let next = Arc::new(next.with_lifetime(self.lifetime));
         self.directory.write_credential("ca", ca)?;
-        // It believes those whom it is about to certify before it does.
+        // Trust the new CA before issuing any certificate from it.
         self.trust.replace(next.certificate_pem())?;
         *self.ca.write().unwrap_or_else(PoisonError::into_inner) = next.clone();
         issue_server_certificates(&self.directory, &self.identity, &next, &self.peer_ca)?;
@@ -99,7 +100,7 @@ impl Credentials {
         Ok(())
     }
 
-    /// Renews what is due, for as long as the server runs.
+    /// Renews certificates when they are due, until shutdown.
     pub async fn run_renewal(self: Arc<Self>, shutdown: CancellationToken) {
         loop {
             let delay = match self.renew() {
@@ -119,7 +120,7 @@ impl Credentials {
         }
     }
 
-    /// Answers how long there is nothing more to do.
+    /// Renews the certificates that are due, and returns the delay until the next check.
     fn renew(&self) -> Result<Duration> {
         let now = SystemTime::now();
         let due = |name| is_due(&self.directory, name, self.lifetime, now);
@@ -144,7 +145,8 @@ impl Credentials {
         Ok(delay.clamp(Duration::from_secs(1), MAX_CHECK_INTERVAL))
     }
 
-    /// The administrator's, on every server: the first may be lost, and with it the only one.
+    /// Writes the administrator's kubeconfig, renewing its certificate if due. Every server has one, in case the first
+    /// server is lost.
     pub fn write_kubeconfig(&self) -> Result<()> {
         let now = SystemTime::now();
         let stored = self.directory.credential("admin")?;
@@ -173,7 +175,7 @@ fn issue_admin(ca: &CertificateAuthority) -> Result<Credential> {
     })?)
 }
 
-/// One that every server has.
+/// Loads a credential that every server must have.
 pub fn required(directory: &Directory, name: &str) -> Result<Credential> {
     let credential = directory.credential(name)?;
     credential.with_context(|| format!("tls/{name}.pem is missing from the data directory"))
@@ -183,7 +185,8 @@ fn load_reloadable(directory: &Directory, name: &str) -> Result<Arc<ReloadableCe
     Ok(ReloadableCertificate::new(&required(directory, name)?)?)
 }
 
-/// At two thirds of its life, or where it would outlive what is asked for now.
+/// Returns true if a certificate is missing, is past two thirds of its lifetime, or expires later than the configured
+/// lifetime allows.
 fn is_due(directory: &Directory, name: &str, lifetime: Duration, now: SystemTime) -> Result<bool> {
     let Some(credential) = directory.credential(name)? else {
         return Ok(true);

@@ -1,4 +1,4 @@
-//! The certificates that plans ask for, signed by the cluster's authority.
+//! CSR signer: signs the approved CertificateSigningRequests in a plan with the cluster CA.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use trireme_identity::{CertificateAuthority, Csr};
 use trireme_model::certificates::{RequestedNames, rejection_reason};
 use trireme_model::kinds;
 
-/// Puts what is to be written in the place of each wish for a certificate.
+/// Replaces each `SignCsr` action in `plan` with a status update that contains the certificate or the failure.
 pub(crate) fn sign_requests(ca: &CertificateAuthority, plan: &mut Plan) {
     for intent in &mut plan.intents {
         let Action::SignCsr { request } = &mut intent.action else {
@@ -55,7 +55,7 @@ fn certificate(ca: &CertificateAuthority, spec: &Value) -> Result<String, String
         .map_err(|error| error.to_string())
 }
 
-/// Says in a request why there will be no certificate.
+/// Adds a `Failed` condition with the reason to a CertificateSigningRequest.
 fn fail(request: &mut Value, reason: &str) {
     let failed = json!({
         "type": "Failed",
@@ -75,7 +75,7 @@ mod tests {
 
     use super::*;
 
-    /// What becomes of a request's status.
+    /// Returns the status of a CSR with this usage after signing.
     fn status(usage: &str) -> Value {
         let ca = CertificateAuthority::generate("trireme-cluster").unwrap();
         let (_key, pem) = certificate_request().unwrap();

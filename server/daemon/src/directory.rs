@@ -1,10 +1,10 @@
 //! A server's data directory: its identity, credentials and store.
 //!
 //! ```text
-//! DIR/server.json      who this server is, and the addresses of the others when it last knew
-//! DIR/tls/             roots (certificate and key), this server's serving and peer certificates; what opens the Secrets of a
-//!                      backup that the cluster began with
-//! DIR/token            the join token, readable by root alone
+//! DIR/server.json      this server's identity, and the last known addresses of the others
+//! DIR/tls/             the CAs (certificate and key), this server's serving and peer certificates,
+//!                      and the Secret encryption key of the backup that the cluster was restored from
+//! DIR/token            the join token, readable by root only
 //! DIR/store/           RocksDB
 //! ```
 
@@ -22,40 +22,40 @@ pub struct DirectoryError {
     cause: std::io::Error,
 }
 
-/// Exists once the directory's token is known to the whole cluster.
+/// Marker file that exists once this directory's join token has been published to the cluster.
 pub const TOKEN_PUBLISHED: &str = "token-published";
 
-/// Who a server is; written once, when it bootstraps or has joined. Every later release reads it: what is added here has a
-/// default.
+/// The contents of `server.json`, first written when the server bootstraps or joins. All later releases must be able to
+/// read it, so new fields need a default.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Identity {
     pub id: u64,
     pub name: String,
-    /// host:port that others reach the API at.
+    /// `host:port` at which other machines reach the API.
     pub api_address: String,
-    /// host:port that other servers reach Raft at.
+    /// `host:port` at which other servers reach the Raft port.
     pub peer_address: String,
-    /// The range of the first family; behind one of IPv6, that of IPv4 if there is one.
+    /// The primary pod CIDR. If that is IPv6, the IPv4 CIDR follows it in a dual-stack cluster.
     pub cluster_cidr: String,
     pub service_cidr: String,
     pub cluster_domain: String,
     pub cluster_dns: String,
-    /// This server started the cluster; it alone may begin with an empty store.
+    /// True if this server bootstrapped the cluster. No other server may start a cluster from an empty store.
     pub bootstrap: bool,
-    /// Whether it has become a member of the Raft group; until then, joining is taken up again.
+    /// True once the server is a member of the Raft group. Until then, it resumes joining at startup.
     pub member: bool,
-    /// API addresses of other servers, to finish joining with.
+    /// API addresses of other servers, used to finish joining.
     pub others: Vec<String>,
-    /// It began with a backup's state, which knows the tokens of another cluster.
+    /// True if the server was restored from a backup, whose state contains the original cluster's tokens.
     #[serde(default)]
     pub restored: bool,
-    /// The cluster's ranges of IPv6, for pods and for services; empty where it has none.
+    /// The cluster's IPv6 pod and Service CIDRs; empty if it has none.
     #[serde(default)]
     pub ipv6: String,
 }
 
 impl Identity {
-    /// As the membership records it.
+    /// Returns this server's entry in the Raft membership.
     pub fn as_member(&self) -> Member {
         Member {
             name: self.name.clone(),
@@ -71,7 +71,7 @@ pub struct Directory {
 }
 
 impl Directory {
-    /// Opens or makes the directory, closed to everybody but its owner.
+    /// Opens the directory, creating it with mode 0700 if necessary.
     pub fn open(root: &Path) -> Result<Self, DirectoryError> {
         let tls = root.join("tls");
         let mut builder = std::fs::DirBuilder::new();
@@ -129,7 +129,7 @@ impl Directory {
         self.write(&format!("tls/{name}.pem"), &credential.certificate_pem)
     }
 
-    /// A file's text, `None` where it does not exist.
+    /// Returns the contents of a file, or `None` if it does not exist.
     pub fn read(&self, name: &str) -> Result<Option<String>, DirectoryError> {
         match std::fs::read_to_string(self.root.join(name)) {
             Ok(text) => Ok(Some(text)),
@@ -138,7 +138,7 @@ impl Directory {
         }
     }
 
-    /// Replaces a file whole: written beside it, synced, renamed; mode 0600.
+    /// Atomically and durably replaces a file, with mode 0600.
     pub fn write(&self, name: &str, text: &str) -> Result<(), DirectoryError> {
         trireme_atomic_file::replace(&self.root.join(name), text.as_bytes())
             .map_err(|cause| self.error("writing", name, cause))
@@ -159,7 +159,7 @@ pub(crate) mod tests {
 
     use super::*;
 
-    /// What the first release wrote.
+    /// A `server.json` as written by the first release.
     pub const FIRST_RELEASE: &str = r#"{
         "id": 1,
         "name": "server-1",

@@ -1,4 +1,4 @@
-//! A cluster that has lost its majority for good, from one of its servers.
+//! Disaster recovery: forces a new single-member cluster from one surviving server after a permanent loss of quorum.
 
 use std::path::Path;
 
@@ -27,7 +27,7 @@ fn open(data: &Path) -> Result<(Directory, Identity)> {
     Ok((directory, identity))
 }
 
-/// What the server in `data`, which is stopped, could go on with.
+/// Returns the state that the stopped server in `data` could recover, without changing it.
 pub fn survivor(data: &Path) -> Result<(Identity, Survivor)> {
     let (directory, identity) = open(data)?;
     let ca = required(&directory, "peer-ca")?;
@@ -42,8 +42,8 @@ pub fn survivor(data: &Path) -> Result<(Identity, Survivor)> {
     Ok((identity, found))
 }
 
-/// Makes the server in `data`, which is stopped, the only one of its cluster. Clients, nodes and tokens stay as they are; the
-/// servers that were lost can no longer speak to it, nor it to them.
+/// Makes the stopped server in `data` the only member of its cluster. Clients, nodes and tokens remain valid. The peer
+/// CA is replaced, so the lost servers can no longer exchange Raft messages with it.
 pub fn recover(data: &Path, accept_data_loss: bool) -> Result<(Identity, Survivor)> {
     let (directory, mut identity) = open(data)?;
     let store = directory.store();
@@ -57,7 +57,7 @@ pub fn recover(data: &Path, accept_data_loss: bool) -> Result<(Identity, Survivo
         .with_context(|| format!("failed to open {}", store.display()))?;
     let ca = required(&directory, "ca")?;
     let ca = CertificateAuthority::from_pem(&ca.certificate_pem, &ca.key_pem)?;
-    // Its Secrets are still sealed by what came from the authority that goes now.
+    // Save the root encryption key first, because it is derived from the peer CA that is about to be replaced.
     let root_key = root::text(&root::of(&directory)?);
     directory.write(root::FILE, &root_key)?;
     let peer = CertificateAuthority::generate("trireme-peer-ca")?;

@@ -1,5 +1,5 @@
-//! The cluster's ranges of addresses as a server's flags name them: those of the first family, and behind a comma those
-//! of the other.
+//! Pod and Service CIDRs from `--cluster-cidr` and `--service-cidr`: the primary IP family, optionally followed by a
+//! comma and the secondary one (dual-stack).
 
 use std::net::IpAddr;
 
@@ -13,12 +13,13 @@ const DEFAULT_SERVICE_CIDR: &str = "10.43.0.0/16";
 
 #[derive(Debug)]
 pub(crate) struct ClusterCidrs {
-    /// What a cluster begins with and keeps: the range of the first family, and behind one of IPv6 that of IPv4.
+    /// The pod CIDR that is fixed when the cluster is created: that of the primary family, followed by the IPv4 one if
+    /// IPv6 is primary.
     pub pods: String,
     pub services: String,
-    /// Wherever they stand.
+    /// The IPv6 CIDRs, whether they are primary or secondary.
     pub ipv6: Option<Ipv6>,
-    /// They are not merely the defaults.
+    /// True if a flag was set, as opposed to using the defaults.
     is_explicit: bool,
 }
 
@@ -75,7 +76,8 @@ impl ClusterCidrs {
         })
     }
 
-    /// Refuses flags that ask a cluster for another first family, or one that has begun with IPv6 for anything else.
+    /// Rejects flags that would change the cluster's primary IP family, or any CIDR of a cluster whose primary family
+    /// is IPv6.
     pub fn check_against(&self, identity: &Identity) -> Result<()> {
         let (pods, services) = (&identity.cluster_cidr, &identity.service_cidr);
         let is_same = (pods, services) == (&self.pods, &self.services);
@@ -94,7 +96,7 @@ impl ClusterCidrs {
         )
     }
 
-    /// Where the DNS server of every node listens.
+    /// Returns the address on which every node's DNS server listens.
     pub fn dns_address(&self) -> &'static str {
         match is_ipv6_first(&self.pods) {
             true => "fd74:7269:7265::a",
@@ -112,8 +114,8 @@ fn read_ipv4(text: &str) -> Result<IpRange> {
     }
 }
 
-/// Refuses the address of a machine that pods of the cluster's first family could not reach. Servers of a cluster of IPv4
-/// may do without that.
+/// Rejects a machine address that is not in the cluster's primary IP family, which pods could not reach. Servers of an
+/// IPv4 cluster are exempt.
 pub(crate) fn check_address(cluster_cidr: &str, address: IpAddr, is_server: bool) -> Result<()> {
     let family = match (is_ipv6_first(cluster_cidr), address) {
         (true, IpAddr::V4(_)) => "IPv6",
@@ -126,8 +128,8 @@ pub(crate) fn check_address(cluster_cidr: &str, address: IpAddr, is_server: bool
     )
 }
 
-/// Gives a server the ranges of IPv6 that its flags name; says whether it had none. Pods and Services hold addresses of
-/// them from then on, so they never change.
+/// Stores the IPv6 CIDRs from the flags in `identity`, and returns true if it had none. They can never change
+/// afterwards, because Pods and Services hold addresses from them.
 pub(crate) fn enable_ipv6(identity: &mut Identity, ipv6: Option<Ipv6>) -> Result<bool> {
     let Some(requested) = ipv6.map(|it| it.to_string()) else {
         return Ok(false);
@@ -143,7 +145,7 @@ pub(crate) fn enable_ipv6(identity: &mut Identity, ipv6: Option<Ipv6>) -> Result
     Ok(is_new)
 }
 
-/// What Services' addresses are of, as [`trireme_api::ApiConfig`] has it.
+/// Returns the Service CIDRs in the format of [`trireme_api::ApiConfig`].
 pub(crate) fn service_cidrs(identity: &Identity) -> String {
     match identity.ipv6.parse::<Ipv6>() {
         Ok(ipv6) if !is_ipv6_first(&identity.service_cidr) => {

@@ -1,11 +1,11 @@
-//! Events: what decisions tell the user.
+//! Records the Kubernetes Events that controllers and the scheduler emit.
 
 use jiff::Timestamp;
 use trireme_client::{Event, EventRecorder};
 use trireme_controllers::{EventKind, EventRecord};
 
-/// Leaves a decision's event to be written. `at` is when carrying it out began: what follows from it, such as a
-/// node's starting the pod that was bound, has later events then.
+/// Queues a controller's event. `at` is the time at which the action started, so that its consequences, such as the
+/// node starting a bound pod, have later events.
 pub fn record(
     recorder: &EventRecorder,
     component: &'static str,

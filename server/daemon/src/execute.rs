@@ -1,4 +1,4 @@
-//! Carries out plans through the API, as any client would.
+//! Executes the controllers' plans through the API, like any other client.
 
 use futures_util::StreamExt;
 use serde_json::json;
@@ -10,26 +10,26 @@ use trireme_state::Revision;
 
 use crate::{bind, event};
 
-/// Writes of one plan under way at once: enough to fill a Raft batch, few enough not to starve users.
+/// Maximum concurrent writes per plan: enough to fill a Raft batch, but not enough to starve users.
 const MAX_CONCURRENT_WRITES: usize = 64;
 
-/// Of a token that is to last as long as its Secret: the most that can be asked for.
+/// Lifetime of a token that must last as long as its Secret: the maximum that can be requested.
 const MAX_TOKEN_LIFETIME_SECONDS: u64 = 1 << 32;
 
-/// What became of a plan.
+/// The result of executing a plan.
 #[derive(Debug, Default)]
 pub struct Outcome {
-    /// The revision that the view has to reach before the same key is decided again.
+    /// The revision that the view must reach before the same key is reconciled again.
     pub written: WrittenRevision,
-    /// Bindings that were not made: pods to be taken out of the assumptions.
+    /// Pods whose binding failed. They must be removed from the scheduler's assumed pods.
     pub unbound: Vec<(String, String)>,
-    /// A precondition failed: the view was stale. Decide again when it has moved on.
+    /// True if a precondition failed because the view was stale. Reconcile again after it has advanced.
     pub conflict: bool,
-    /// The first refusal that was no conflict.
+    /// The first error other than a conflict.
     pub rejection: Option<String>,
 }
 
-/// Wave by wave; a wave begins when the one before has succeeded entirely.
+/// Executes a plan wave by wave. A wave only starts after the previous one has succeeded completely.
 pub async fn execute(
     client: &Client,
     recorder: &EventRecorder,
@@ -78,7 +78,7 @@ pub(crate) struct Failure {
 }
 
 impl Failure {
-    /// Nobody knows what became of the intent.
+    /// Creates the failure of an intent whose outcome is unknown.
     pub(crate) fn unknown(intent: &Intent, error: &Error) -> Failure {
         Failure {
             conflict: false,
@@ -118,7 +118,7 @@ pub(crate) async fn execute_intent(
     report_result(recorder, intent, began, result)
 }
 
-/// Tells of an intent that was carried out since `began`, or was not.
+/// Logs the result of an intent that started at `began`, and records its event.
 pub(crate) fn report_result(
     recorder: &EventRecorder,
     intent: Intent,
@@ -159,7 +159,7 @@ pub(crate) fn report_result(
     }
 }
 
-/// An object that had to be gone and is not, or that could not be looked for.
+/// Returns a failure if an object that must not exist does, or if the check fails.
 async fn check_absent(client: &Client, object: &Absent, action: &Action) -> Option<Failure> {
     let (conflict, message) = match client
         .get(&object.kind, &object.namespace, &object.name)
@@ -234,7 +234,7 @@ async fn perform(
             match client.delete(kind, namespace, name, &options).await {
                 Ok(deletion) if deletion.deleted => Ok(None),
                 Ok(deletion) => Ok(Some(revision(&deletion.object))),
-                // Somebody was faster; gone is what was wanted.
+                // Another client has already deleted the object, which is the desired result.
                 Err(error) if error.is_not_found() => Ok(None),
                 Err(error) => Err(error),
             }
@@ -245,13 +245,13 @@ async fn perform(
             uid,
             node,
         } => {
-            // The view counts the pod as bound from the decision on (View::assume), so there is
-            // nothing to wait for.
+            // The view assumes that the pod is bound from the moment of the decision (`View::assume`), so there is no
+            // revision to wait for.
             client.bind(namespace, name, uid, node).await?;
             Ok(None)
         }
         Action::FinalizeNamespace { name, object } => {
-            // Decided from a view, which may not have been told of the newest objects yet.
+            // The view may not include the newest objects yet, so check against the API.
             let watched = served.watchable().into_iter();
             let remaining =
                 first_nonempty_kind(client, watched.filter(Kind::is_namespaced), Some(name));
@@ -264,7 +264,7 @@ async fn perform(
                 .update_subresource(kinds::NAMESPACE, "finalize", object)
                 .await;
             match stored {
-                // The last finalizer went and the namespace with it: no revision to wait for.
+                // Removing the last finalizer deleted the namespace, so there is no revision to wait for.
                 Ok(_) => Ok(None),
                 Err(error) if error.is_not_found() => Ok(None),
                 Err(error) => Err(error),
@@ -275,7 +275,7 @@ async fn perform(
             name,
             patch,
         } => {
-            // Decided from a view, too.
+            // The view may not include the newest custom resources yet, so check against the API.
             let objects = objects.iter().cloned();
             if let Some(remaining) = first_nonempty_kind(client, objects, None).await? {
                 return Err(Error::Request(format!(
@@ -287,7 +287,7 @@ async fn perform(
                 .patch(crd, "", name, "", PatchType::Merge, patch)
                 .await;
             match stored {
-                // The last finalizer went and the definition with it: no revision to wait for.
+                // Removing the last finalizer deleted the CRD, so there is no revision to wait for.
                 Ok(_) => Ok(None),
                 Err(error) if error.is_not_found() => Ok(None),
                 Err(error) => Err(error),
@@ -329,7 +329,7 @@ async fn perform(
                 .await?;
             Ok(Some(revision(&stored)))
         }
-        // Whoever has the authority has signed it before (`certify`).
+        // `csr_signer` replaces this action before the plan is executed.
         Action::SignCsr { request } => {
             let name = meta::name(request);
             Err(Error::Request(format!(
@@ -344,7 +344,7 @@ pub(crate) fn is_binding(intent: &Intent) -> bool {
     matches!(intent.action, Action::Bind { .. })
 }
 
-/// The first of these kinds that has an object, everywhere or in one namespace.
+/// Returns the first of `kinds` that has an object, in `namespace` or else cluster-wide.
 async fn first_nonempty_kind(
     client: &Client,
     kinds: impl Iterator<Item = Kind>,

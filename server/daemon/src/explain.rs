@@ -1,4 +1,4 @@
-//! What a request of a workload would meet: the question in its wire form to the mesh's words.
+//! Serves `ExplainRoute`: converts the gRPC request to a mesh request, and the explanation to a reply.
 
 use http::{HeaderName, HeaderValue, Method, Uri};
 use serde_json::json;
@@ -27,7 +27,7 @@ pub fn explain(
     })
 }
 
-/// The pod whose request it is: the one that is named, or any of a Deployment's that runs.
+/// Returns the source workload: the named pod, or one of a Deployment's pods, preferably a running one.
 fn workload(mesh: &Mesh, query: &ExplainRouteRequest) -> Result<Workload, Status> {
     let (namespace, name) = (&query.from_namespace, &query.from_name);
     let pods = &mesh.view().pods;

@@ -1,7 +1,8 @@
-//! What the controllers see: all objects of this server's own replica, and then what happens to them, in one order.
+//! Informer for the controllers: lists all objects in this server's replica, then delivers their changes in a single
+//! order.
 //!
-//! One watch serves all kinds, of which there may be a thousand. So a view that has taken in all that came from here is the cluster
-//! as it was at one revision.
+//! One watch covers all kinds, of which there may be a thousand. A view that has applied everything from this informer
+//! is therefore a consistent snapshot of the cluster at one revision.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -17,27 +18,27 @@ use trireme_state::{Event, KeyValue, Revision};
 
 use crate::stored;
 
-/// Events taken into the view before decisions are made on it, so that a burst is decided once.
+/// Maximum number of events applied to the view before reconciling, so that a burst is reconciled once.
 const MAX_BATCH_EVENTS: usize = 4096;
-/// Pause before the objects are read anew after their watch ended.
+/// Delay before relisting after the watch has ended.
 const RELIST_DELAY: Duration = Duration::from_millis(100);
 
 pub enum InformerUpdate {
-    /// All that there is of a kind, in the place of what was known of it.
+    /// All objects of a kind, which replace the known ones.
     Listed(Kind, Vec<KeyValue>),
     Events(Vec<(Kind, Arc<Event>)>),
 }
 
 pub struct Informer {
     replica: Arc<Replica>,
-    /// By what the keys of their objects begin with.
+    /// The watched kinds, by the prefix of their storage keys.
     kinds: BTreeMap<String, Kind>,
-    /// Kinds whose objects have yet to be told.
+    /// Kinds that have not been listed yet.
     unlisted: BTreeSet<Kind>,
     watch: Option<Watch>,
-    /// When it may be begun again.
+    /// Earliest time at which the watch may be restarted.
     restart_at: Instant,
-    /// Up to which it was read.
+    /// The revision up to which the watch has been read.
     revision: Revision,
 }
 
@@ -53,7 +54,7 @@ impl Informer {
         }
     }
 
-    /// Takes over a table of kinds. One of the same name and another version is another kind.
+    /// Sets the kinds to watch. A kind with the same name and another version counts as a different kind.
     pub fn set_kinds(&mut self, served: &Kinds) {
         let watched = served.watchable().into_iter();
         let now = watched.map(|kind| (kind.prefix(None), kind)).collect();
@@ -64,12 +65,12 @@ impl Informer {
         self.unlisted = unlisted.map(|(_, kind)| kind.clone()).collect();
     }
 
-    /// The revision that all kinds have been told up to; nothing while they are read.
+    /// Returns the revision up to which all kinds have been delivered, or `None` while listing.
     pub fn synced_revision(&self) -> Option<Revision> {
         (self.watch.is_some() && self.unlisted.is_empty()).then_some(self.revision)
     }
 
-    /// Safe to drop half way.
+    /// Returns the next update. Cancel-safe.
     pub async fn next(&mut self) -> InformerUpdate {
         loop {
             match self.try_next().await {
@@ -86,7 +87,7 @@ impl Informer {
             Some(watch) => watch,
             None => {
                 tokio::time::sleep_until(self.restart_at).await;
-                // Who has just begun to lead may not have applied what his predecessor committed.
+                // A new leader may not have applied everything that its predecessor committed.
                 let barrier = self.replica.read_barrier().await;
                 self.revision = barrier.map_err(|error| error.to_string())?;
                 self.unlisted = self.kinds.values().cloned().collect();
@@ -115,8 +116,8 @@ impl Informer {
     }
 }
 
-/// What tells a view's objects of a kind from all that there are: those that are gone, and those that are new or changed. One that
-/// was deleted and made anew is both, for it is another object.
+/// Compares the view with a full list of a kind, and returns the deleted objects and the new or changed ones. A
+/// recreated object is in both, because it is a different object.
 pub fn diff<'a>(
     view: &View,
     kind: &Kind,
@@ -177,7 +178,7 @@ mod tests {
         write(replica, Operation::Delete { key }).await;
     }
 
-    /// The ConfigMaps that it tells of until it has told all kinds.
+    /// Reads until all kinds are listed, and returns the ConfigMaps.
     async fn read(informer: &mut Informer) -> Vec<KeyValue> {
         let mut maps = None;
         while maps.is_none() || informer.synced_revision().is_none() {
@@ -217,7 +218,7 @@ mod tests {
         assert!(events.iter().map(|(kind, _)| kind).eq(written));
         assert_eq!(informer.synced_revision(), Some(replica.revision()));
 
-        // As when it was overtaken by a compaction.
+        // Simulate a watch that fell behind a compaction.
         informer.watch = None;
         assert_eq!(informer.synced_revision(), None);
         delete(&replica, "deleted").await;
@@ -246,7 +247,7 @@ mod tests {
             let namespace = if kind.is_namespaced() { "zz" } else { "" };
             let key = kind.key(namespace, "zz");
             assert_eq!(kind_of(&kinds, key.as_bytes()).as_ref(), Some(kind));
-            // Its objects would hide those of the other.
+            // No prefix may start with another, whose objects it would shadow.
             let within = |prefix: &&String| prefix.starts_with(&kind.prefix(None));
             assert_eq!(kinds.keys().filter(within).count(), 1, "{key}");
         }

@@ -1,4 +1,4 @@
-//! A further server: exchanges the token for credentials, then asks to become a member.
+//! Joins an additional server to a cluster: exchanges the join token for credentials.
 
 use trireme_client::{JoinToken, tcp_dialer};
 use trireme_proto::v1::{JoinRequest, Server, join_request};
@@ -18,7 +18,7 @@ pub enum JoinError {
 }
 
 impl JoinError {
-    /// Worth another attempt: the cluster could not be asked, or had no leader.
+    /// Returns true if retrying may help: the cluster was unreachable or had no leader.
     pub fn is_transient(&self) -> bool {
         match self {
             JoinError::Client(trireme_client::Error::Protocol { code, .. }) => {
@@ -31,7 +31,7 @@ impl JoinError {
     }
 }
 
-/// Gets certificates and the cluster's keys and writes them, identity last.
+/// Obtains certificates and the cluster's keys, and writes them to the data directory. The identity is written last.
 pub async fn join(
     directory: &Directory,
     mut identity: Identity,
@@ -88,7 +88,7 @@ pub async fn join(
     Ok(identity)
 }
 
-/// What the cluster says of itself first, then what we were told.
+/// Returns the members' API addresses, followed by the remaining configured ones.
 fn addresses(members: &[Server], configured: &[String]) -> Vec<String> {
     let mut all: Vec<String> = members
         .iter()

@@ -1,4 +1,5 @@
-//! Fetches the keys of those whose tokens the mesh believes, and keeps each set in a Secret (`trireme_mesh::keys`).
+//! JWKS fetcher: fetches the keys of the JWT issuers that the mesh trusts, and stores each key set in a Secret
+//! (`trireme_mesh::keys`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,18 +17,20 @@ use trireme_model::istio::mesh_config::NAMESPACE;
 use trireme_model::kinds::SECRET;
 use trireme_xds_server::MeshSource;
 
-/// Keys that an issuer takes back are believed for so long at most, or for as long as its answer may be cached.
+/// Maximum refresh interval, which bounds how long a revoked key is trusted. A shorter cache lifetime in the issuer's
+/// response takes precedence.
 const MAX_REFRESH_INTERVAL: Duration = Duration::from_secs(300);
-/// Between two questions at least; doubled after each that fails, up to a minute.
+/// Minimum interval between fetches. It doubles after each failure, up to a minute.
 const MIN_FETCH_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
-/// Between two looks at which keys are wanted.
+/// Interval between checks of which key sets are needed.
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
-/// For so long the keys of an issuer that is down stay good: Istio's week.
+/// How long the keys of an unreachable issuer stay valid: one week, as in Istio.
 const MAX_OUTAGE: SignedDuration = SignedDuration::from_hours(7 * 24);
-/// Each has a task and a Secret; a company has a few.
+/// Maximum number of issuers. Each needs a task and a Secret; an organization typically has a few.
 const MAX_ISSUERS: usize = 1024;
-/// A set goes into the listeners of every workload that it is for. The largest providers' have 20 KB.
+/// Maximum size of a key set, which is embedded in the listeners of every workload that uses it. The largest providers'
+/// sets are 20 KB.
 const MAX_JWKS_BYTES: usize = 64 * 1024;
 
 #[derive(Clone)]
@@ -37,7 +40,7 @@ struct JwksFetcher {
     source: MeshSource,
 }
 
-/// Runs until `ended`, while this server leads.
+/// Runs while this server is the leader.
 pub(crate) async fn run(
     api: Arc<Api>,
     client: Client,
@@ -89,7 +92,7 @@ pub(crate) async fn run(
     }
 }
 
-/// What is kept after a try.
+/// Returns the state to store after a fetch attempt.
 fn next_state(
     url: &str,
     known: CachedJwks,
@@ -128,7 +131,7 @@ impl JwksFetcher {
             .take(16)
             .fold(0u128, |all, byte| (all << 8) | u128::from(*byte));
         let name = format!("issuer-keys-{digest:032x}");
-        // `None` while the objects are read anew.
+        // Returns `None` while the mesh is relisting its objects.
         let known = || {
             self.source
                 .with(|mesh| mesh.view().jwks.get(&name).cloned())
@@ -159,7 +162,7 @@ impl JwksFetcher {
                     remaining = MIN_FETCH_INTERVAL;
                 }
             }
-            // Who deletes the Secret has them fetched at once.
+            // Deleting the Secret triggers an immediate fetch.
             while !remaining.is_zero() {
                 tokio::time::sleep(MIN_FETCH_INTERVAL).await;
                 remaining = known().flatten().map_or(Duration::ZERO, |_| {
@@ -169,7 +172,7 @@ impl JwksFetcher {
         }
     }
 
-    /// The set, and when to ask again.
+    /// Fetches a key set, and returns it with the delay until the next fetch.
     async fn fetch(&self, url: &str) -> Result<(String, Duration), String> {
         let (mut found, mut max_age) = self.api.fetch_document(url).await?;
         if jwks::is_discovery(url) {
@@ -190,7 +193,7 @@ impl JwksFetcher {
             return Err("the response is not a JSON Web Key Set with a usable key".to_owned());
         }
         let mut all = found["keys"].as_array().cloned().unwrap_or_default();
-        // Some shuffle them, which would make new listeners each time.
+        // Sort the keys: some issuers shuffle them, which would change the listeners on every fetch.
         all.sort_by_cached_key(Value::to_string);
         let set = json!({"keys": all}).to_string();
         if set.len() > MAX_JWKS_BYTES {

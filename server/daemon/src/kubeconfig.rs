@@ -1,4 +1,4 @@
-//! A kubeconfig: where the cluster is and who its user is, in one file.
+//! Generates the administrator's kubeconfig.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -9,7 +9,7 @@ use trireme_identity::Credential;
 /// Name of the context in generated kubeconfigs.
 pub const KUBECONFIG_CONTEXT: &str = "trireme";
 
-/// The text of a kubeconfig (JSON, which is YAML) for `https://<address>`.
+/// Returns a kubeconfig in YAML for the server `https://<address>`.
 pub fn kubeconfig(address: &str, ca_pem: &str, credential: &Credential) -> String {
     let document = json!({
         "apiVersion": "v1",

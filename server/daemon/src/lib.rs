@@ -1,14 +1,13 @@
-//! One server: wiring of consensus, state, API and decisions.
+//! The server daemon: wires together Raft, the store, the API server and the controllers.
 //!
-//! In: [`ServerOptions`]. Out: a process that serves the API on one port and Raft on another, and
-//! that runs the scheduler and the controllers while it leads.
+//! [`run`] takes [`ServerOptions`], serves the API on one port and Raft on another, and runs the scheduler and the
+//! controllers while this server is the leader.
 //!
-//! Keeps I1 (controllers write through the API's gRPC form, as any client) and the executor's half
-//! of I5: an intent carries its precondition, and a key is not decided again until the view has
-//! seen the writes that its last decision made.
+//! Invariants: controllers write through the gRPC API like any other client. Every intent carries its precondition, and
+//! a key is not reconciled again until the view includes the writes of its last plan.
 //!
-//! Deliberately not here: what to do (server/controllers), what an object means (model), how entries are
-//! replicated (server/raft).
+//! Controller logic is in `server/controllers`, object semantics are in `lib/model`, and replication is in
+//! `server/raft`.
 
 #![forbid(unsafe_code)]
 

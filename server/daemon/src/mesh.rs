@@ -1,4 +1,4 @@
-//! The mesh's part of every server: its view of the objects, and who may ask for what.
+//! Mesh support on every server: feeds the mesh with objects from the local replica, and authorizes xDS clients.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -21,16 +21,15 @@ use trireme_xds_server::{Admit, MeshSource};
 
 use crate::stored::{self, object};
 
-/// Pause before the objects are read anew after their watch ended, or while no leader confirms that
-/// this replica is up to date.
+/// Delay before relisting after the watch has ended, or while no leader confirms that this replica is up to date.
 const RELIST_DELAY: Duration = Duration::from_millis(100);
-/// Where a service account token names the pod that it is bound to.
+/// The user info extra that names the pod to which a service account token is bound.
 const POD_NAME: &str = "authentication.kubernetes.io/pod-name";
-/// The keys of all roles and bindings begin with this.
+/// Storage key prefix of all RBAC roles and bindings.
 const RBAC_PREFIX: &[u8] = b"/registry/rbac.authorization.k8s.io/";
 
-/// Feeds `source` with this replica's objects until `ended`. `conditions` is marked as changed
-/// when conditions of objects are to be looked at again.
+/// Feeds `source` with this replica's objects until shutdown. `conditions` is notified when the status conditions of
+/// objects need to be recomputed.
 pub async fn run_informer(
     replica: Arc<Replica>,
     api: Weak<Api>,
@@ -54,7 +53,7 @@ pub async fn run_informer(
     }
 }
 
-/// Lists, then watches; answers why it ended.
+/// Lists, then watches. Returns the reason why it stopped.
 async fn list_and_watch(
     replica: &Replica,
     api: &Weak<Api>,
@@ -62,7 +61,7 @@ async fn list_and_watch(
     conditions: &watch::Sender<u64>,
     is_relist: bool,
 ) -> String {
-    // A server that has just joined knows nothing yet: its emptiness must not reach any proxy.
+    // A server that has just joined has no objects yet, and must not send an empty configuration to proxies.
     if let Err(error) = replica.read_barrier().await {
         return error.to_string();
     }
@@ -101,7 +100,8 @@ async fn list_and_watch(
             .any(|it| it.kv.key.starts_with(RBAC_PREFIX))
             && let Some(api) = api.upgrade()
         {
-            // Before the objects of this batch, so that a revoked client does not get a Secret that changed after that.
+            // Reauthorize before applying this batch, so that a revoked client does not receive a Secret that changed
+            // after the revocation.
             api.wait_for_rbac(batch.revision).await;
             source.reauthorize();
         }
@@ -126,7 +126,7 @@ async fn list_and_watch(
     "the replica has stopped".to_owned()
 }
 
-/// Returns a stored object; one that claims hosts gets its create revision, which orders the claims.
+/// Decodes a stored object. An object that claims hosts is annotated with its create revision, which orders the claims.
 fn read(kind: &Kind, kv: &KeyValue) -> Option<Value> {
     let mut value = object(kv)?;
     if CLAIMING_KINDS.contains(&kind) {
@@ -136,9 +136,9 @@ fn read(kind: &Kind, kv: &KeyValue) -> Option<Value> {
     Some(value)
 }
 
-/// Describes the client of a stream that [`admit`] has let in.
+/// Returns a function that identifies the client of a stream that [`admit`] has accepted.
 pub fn identify(api: &Arc<Api>) -> IdentifyFn {
-    // The API owns the discovery service, which owns this function.
+    // Hold a weak reference: the API owns the xDS service, which owns this function.
     let api = Arc::downgrade(api);
     Box::new(move |extensions: &Extensions| {
         let (api, identity) = (api.clone(), extensions.get::<Identity>()?.clone());
@@ -164,9 +164,10 @@ fn is_watched(kind: &Kind, key: &str) -> bool {
         .is_some_and(|(namespace, name)| Mesh::reads(kind, namespace, name))
 }
 
-/// A workload gets its own configuration and nobody else's: the node that it claims to be must be
-/// the pod that its token is bound to, or, with a token that is bound to none, one of the token's
-/// service account. Cluster administrators may be any node.
+/// Returns the authorizer of xDS streams, which only lets a workload request its own configuration.
+///
+/// The claimed node must be the pod that the token is bound to or, for an unbound token, a workload of the token's
+/// service account. Cluster administrators may claim any node.
 pub fn admit(source: MeshSource) -> Admit {
     Arc::new(move |extensions: &Extensions, node: &Node| {
         let identity = extensions.get::<Identity>().ok_or_else(|| {

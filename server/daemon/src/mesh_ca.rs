@@ -1,7 +1,7 @@
-//! The beginning of identities in the mesh: its authority is made, and taken into use once every proxy believes it;
-//! so is one that users bring.
+//! Mesh CA controller: creates the CA for mTLS workload identities, and activates it once every proxy trusts it. A
+//! user-provided CA is activated in the same way.
 //!
-//! It is a Secret as Istio has it, so that every server can sign, and a backup holds it.
+//! As in Istio, the CA is stored in a Secret, so every server can sign with it and backups include it.
 
 mod ca_rotation;
 
@@ -23,15 +23,17 @@ use trireme_raft::Replica;
 use trireme_state::RangeRequest;
 
 const NAMESPACE: &str = "istio-system";
-/// Without it nobody in the mesh would know another: it goes when somebody has taken this off it.
+/// Finalizer that protects the CA's Secret, without which no workload could authenticate another. It must be removed
+/// explicitly to delete the Secret.
 const FINALIZER: &str = "mesh.trireme.io/authority";
-/// From here on all servers of a cluster configure proxies so.
+/// Cluster version from which all servers configure proxies with workload identities.
 const MIN_CLUSTER_VERSION: trireme_state::ClusterVersion = 2;
-/// By then every proxy has the authority's certificate; in a younger cluster there is none to wait for.
+/// Time after which every proxy has received a new CA certificate. A cluster younger than this has no proxies to wait
+/// for.
 const PROPAGATION_DELAY: Duration = Duration::from_secs(60);
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Runs on the leader, until `ended`.
+/// Runs on the leader until shutdown.
 pub(crate) async fn run(client: Client, replica: Arc<Replica>, shutdown: CancellationToken) {
     let reconciling = async {
         let (mut last_error, mut is_initialized) = (String::new(), false);
@@ -58,7 +60,7 @@ pub(crate) async fn run(client: Client, replica: Arc<Replica>, shutdown: Cancell
     shutdown.run_until_cancelled(reconciling).await;
 }
 
-/// Whether an object is older than what proxies need to hear of something.
+/// Returns true if an object is old enough to have propagated to all proxies.
 fn has_propagated(object: &Value) -> bool {
     let created = meta::creation_timestamp(object).parse::<Timestamp>();
     created.is_ok_and(|created| {
@@ -66,7 +68,7 @@ fn has_propagated(object: &Value) -> bool {
     })
 }
 
-/// Whether the authority is in use.
+/// Creates and activates the CA, one step per call. Returns true once a CA is active.
 async fn initialize(client: &Client, replica: &Replica) -> Result<bool> {
     let existing = client
         .get(kinds::SECRET, NAMESPACE, SELF_SIGNED_CA_SECRET)
@@ -79,7 +81,7 @@ async fn initialize(client: &Client, replica: &Replica) -> Result<bool> {
         if stored(replica, kinds::SECRET, PLUG_IN_CA_SECRET)
             .is_some_and(|it| meta::annotations(&it).contains_key(CA_IN_USE_ANNOTATION))
         {
-            // Ours was deleted for it.
+            // The generated CA was deleted in favour of the user-provided one.
             return Ok(true);
         }
         let mesh = client.get(kinds::NAMESPACE, "", NAMESPACE).await;
@@ -101,7 +103,7 @@ async fn initialize(client: &Client, replica: &Replica) -> Result<bool> {
     activate(client, secret).await
 }
 
-/// Looks after the authorities that are there.
+/// Activates a user-provided CA when it is due, and advances the rotation of the generated one.
 async fn reconcile(client: &Client, replica: &Replica) -> Result<()> {
     let provided = stored(replica, kinds::SECRET, PLUG_IN_CA_SECRET);
     if let Some(provided) = provided {
@@ -124,7 +126,7 @@ async fn reconcile(client: &Client, replica: &Replica) -> Result<()> {
     Ok(())
 }
 
-/// As this replica has it, which costs nobody else anything.
+/// Reads an object from the local replica, which puts no load on other servers.
 fn stored(replica: &Replica, kind: &Kind, name: &str) -> Option<Value> {
     let key = kind.key(NAMESPACE, name);
     let range = RangeRequest {
@@ -135,7 +137,7 @@ fn stored(replica: &Replica, kind: &Kind, name: &str) -> Option<Value> {
     crate::stored::object(replica.range(&range).ok()?.kvs.first()?)
 }
 
-/// Whether it is in use now.
+/// Marks the CA as in use once it has propagated. Returns true if it is in use.
 async fn activate(client: &Client, secret: Value) -> Result<bool> {
     if meta::annotations(&secret).contains_key(CA_IN_USE_ANNOTATION) {
         return Ok(true);

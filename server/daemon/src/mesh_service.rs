@@ -1,4 +1,4 @@
-//! `trireme.v1.Mesh`: what workloads have acknowledged, over all servers, and explanations.
+//! The `trireme.v1.Mesh` gRPC service: the xDS sync status of workloads across all servers, and route explanations.
 
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
@@ -15,11 +15,11 @@ use trireme_xds_server::{MeshSource, Registry, WorkloadStatus};
 
 use crate::peers::Peers;
 
-/// How long one server waits for another's word on its workloads.
+/// Timeout for fetching another server's workloads.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(1500);
 
 pub struct MeshService {
-    /// This server's.
+    /// This server's name.
     pub name: String,
     pub replica: Arc<Replica>,
     pub registry: Arc<Registry>,

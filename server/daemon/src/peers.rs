@@ -1,4 +1,4 @@
-//! Calls to other servers' `trireme.v1.Cluster`, with this server's own certificate.
+//! Clients for other servers' APIs, authenticated with this server's certificate.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -7,7 +7,7 @@ use tonic::Status;
 use trireme_client::{Client, ClientConfig};
 use trireme_proto::v1::{AddServerReply, MeshStatusReply, RemoveServerReply, Server, ServerStatus};
 
-/// Servers that connections are kept to; a cluster has fewer.
+/// Maximum number of cached clients. A cluster has fewer servers than this.
 const MAX_PEERS: usize = 64;
 
 pub struct Peers {
@@ -23,7 +23,7 @@ impl Peers {
         }
     }
 
-    /// How the server at `address` says it is.
+    /// Returns the status that the server at `address` reports for itself.
     pub async fn status(&self, address: &str) -> Result<ServerStatus, Status> {
         let reply = self
             .client(address)?
@@ -35,7 +35,7 @@ impl Peers {
         })
     }
 
-    /// The workloads that are connected to the server at `address`.
+    /// Returns the workloads that are connected to the server at `address`.
     pub async fn mesh_status(&self, address: &str) -> Result<MeshStatusReply, Status> {
         let result = self.client(address)?.mesh_status(true).await;
         result.map_err(|error| Status::unavailable(error.to_string()))
@@ -75,7 +75,7 @@ impl Peers {
     }
 }
 
-/// The leader's answer as ours.
+/// Converts the error of a request that was forwarded to the leader into this server's response.
 fn forwarded_status(error: trireme_client::Error) -> Status {
     match error {
         trireme_client::Error::Protocol { code, message, .. } => Status::new(code, message),

@@ -1,4 +1,4 @@
-//! A server that was taken out of the cluster and was not told: it was away then, and nobody talks to it any more.
+//! Detects that this server was removed from the cluster while it was offline, in which case no peer contacts it.
 
 use std::time::Duration;
 
@@ -7,12 +7,12 @@ use trireme_raft::Replica;
 
 use crate::directory::Identity;
 
-/// Between two questions to the others, once nothing is heard of them.
+/// Interval between membership queries while no peer contacts this server.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// They have to say it so many times: one of them may just have been behind.
+/// Number of consecutive responses that must confirm the removal. A single one may come from a server that is behind.
 const REQUIRED_CONFIRMATIONS: u32 = 2;
 
-/// Ends when the others say that this server is none of them.
+/// Completes when the other servers report that this one is not a member.
 pub async fn wait_until_removed(
     identity: &Identity,
     replica: &Replica,
@@ -31,7 +31,7 @@ pub async fn wait_until_removed(
     }
 }
 
-/// Whether this server is a member, as somebody says who knows a leader.
+/// Queries whether this server is a member. Returns `None` unless the responding server knows a leader.
 async fn query_membership(
     identity: &Identity,
     replica: &Replica,

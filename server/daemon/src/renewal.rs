@@ -1,4 +1,5 @@
-//! The next certificate for a node that shows its last one.
+//! Server side of node certificate renewal: issues a new certificate to a node that proves possession of its current
+//! one.
 
 use std::time::SystemTime;
 
@@ -11,7 +12,8 @@ use trireme_state::RangeRequest;
 
 const NODE_USER_PREFIX: &str = "system:node:";
 
-/// Who was away for so long that his certificate has ended comes back as long as the cluster still knows his Node.
+/// Verifies the proof and issues the certificate. An expired certificate can be renewed as long as its Node object
+/// exists.
 pub async fn renew(
     replica: &Replica,
     ca: &CertificateAuthority,
@@ -44,7 +46,7 @@ async fn node_exists(replica: &Replica, name: &str) -> Result<bool, Status> {
     Ok(node(replica, name)?.is_some())
 }
 
-/// A Node as this server has it.
+/// Reads a Node from the local replica.
 pub fn node(replica: &Replica, name: &str) -> Result<Option<Value>, Status> {
     let found = replica.range(&RangeRequest {
         start: kinds::NODE.key("", name).into_bytes().into(),

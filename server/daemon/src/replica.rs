@@ -1,4 +1,4 @@
-//! This server's replica: RocksDB in the data directory, mutual TLS to and from its peers.
+//! Opens this server's Raft replica: RocksDB in the data directory, and mTLS to and from its peers.
 
 use std::sync::Arc;
 
@@ -12,10 +12,10 @@ use trireme_raft::{Replica, ReplicaConfig, Storage, Timing, TlsDial, serve_liste
 use crate::credentials::Credentials;
 use crate::directory::Identity;
 
-/// Of the digest: enough that no two clusters are taken for one, and few enough to be compared by people.
+/// Number of digest bytes in a cluster ID: enough to avoid collisions, and few enough for humans to compare.
 const CLUSTER_ID_BYTES: usize = 8;
 
-/// Opens the replica and serves its peers until `ended`.
+/// Opens the replica and serves its peers until shutdown.
 pub async fn open(
     credentials: &Credentials,
     identity: &Identity,
@@ -46,7 +46,7 @@ pub async fn open(
     Ok((replica, server))
 }
 
-/// A cluster's name: a digest of the certificate that its servers know each other by.
+/// Returns the Raft cluster ID: a digest of the peer CA's certificate.
 pub fn cluster(ca_pem: &str) -> Result<String> {
     let digest = trireme_client::certificate_sha256(ca_pem)?;
     Ok(digest[..CLUSTER_ID_BYTES]
@@ -55,7 +55,7 @@ pub fn cluster(ca_pem: &str) -> Result<String> {
         .collect())
 }
 
-/// Only certificates of the peer authority may speak here.
+/// Returns the TLS configuration of the Raft port, which only accepts certificates from the peer CA.
 fn peer_tls(own: Arc<ReloadableCertificate>, ca_pem: &str) -> Result<rustls::ServerConfig> {
     let mut roots = rustls::RootCertStore::empty();
     for certificate in certificates(ca_pem)? {

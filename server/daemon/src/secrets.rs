@@ -1,20 +1,20 @@
-//! Secrets, encrypted at rest: what lies on the disk of a server, or in a backup, shows none.
+//! Encryption at rest for Secrets: neither a server's disk nor a backup contains them in plaintext.
 //!
-//! A Secret is sealed where it is proposed and opened where it is read ([`Keyring`]), so the log, the store and snapshots hold
-//! the same sealed bytes on all servers, and everybody above the replica sees what was written. The sealing keys are stored
-//! beside the Secrets, themselves sealed by the cluster's [root]:
+//! The [`Keyring`] encrypts a Secret when it is proposed and decrypts it when it is read. The log, the store and
+//! snapshots therefore contain the same ciphertext on all servers, and all layers above the replica see plaintext. The
+//! encryption keys are stored with the Secrets, encrypted by the cluster's [root] key:
 //!
 //! ```text
-//! /sealing/current         the key that Secrets are sealed by
-//! /sealing/old/NUMBER      one that some may still be sealed by, or their history
+//! /sealing/current         the key that encrypts new writes
+//! /sealing/old/NUMBER      a previous key that Secrets or their history may still need
 //! ```
 //!
-//! Every transaction that puts a Secret rests on `/sealing/current` as it was. So from the revision on that exchanges it,
-//! or makes it, no Secret is written in the old form, on whichever server, and one pass over all of them (`upkeep`) is enough.
-//! An old key goes when no revision that can be read needs it.
+//! Every transaction that writes a Secret is conditional on the revision of `/sealing/current`. Once that key is
+//! created or rotated, no server can write a Secret in the old form, so one pass over all Secrets (`reencrypt`) is
+//! enough. An old key is deleted when no readable revision needs it.
 //!
-//! A release before [`ENCRYPTION_CLUSTER_VERSION`] reads no sealed Secret: until all members have agreed on that level, there is no key,
-//! and Secrets lie there in plain text.
+//! Releases before cluster version [`ENCRYPTION_CLUSTER_VERSION`] cannot read encrypted Secrets. Until the upgrade to
+//! that version is finalized, there is no key and Secrets are stored in plaintext.
 
 mod keyring;
 mod reencrypt;
@@ -26,9 +26,9 @@ pub use keyring::Keyring;
 
 use trireme_state::ClusterVersion;
 
-/// The level that a cluster must have agreed on before it seals.
+/// The cluster version from which Secrets are encrypted.
 pub(crate) const ENCRYPTION_CLUSTER_VERSION: ClusterVersion = 2;
 const CURRENT_KEY: &str = "/sealing/current";
 const OLD_KEY_PREFIX: &str = "/sealing/old/";
-/// All keys, as a range.
+/// Storage key range that contains all encryption keys.
 const KEY_RANGE: [&str; 2] = ["/sealing/", "/sealing0"];

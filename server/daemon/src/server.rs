@@ -1,4 +1,4 @@
-//! A server from start to end.
+//! Server lifecycle: startup, joining, the leader's tasks, and graceful shutdown.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -38,38 +38,38 @@ use crate::secrets::{Keyring, root};
 use crate::token::TokenRestrictions;
 use crate::{authentication, conditions, control_loop, dual_stack_cidr, token};
 
-/// Kubernetes' own, and the next.
+/// Default API port, as in Kubernetes. The Raft port is the next one.
 pub const API_PORT: u16 = 6443;
 pub const PEER_PORT: u16 = 6444;
-/// Pause between attempts to join, to be made a member, or to do a leader's first duties.
+/// Initial backoff between attempts to join, to become a member, or to perform a new leader's setup.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(200);
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
-/// Between looks at whether the membership has been read from the log.
+/// Interval between checks of whether the membership has been loaded from the log.
 const LOG_POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// NodePorts, as Kubernetes' default.
+/// NodePort range, the same as Kubernetes' default.
 const NODE_PORTS: std::ops::RangeInclusive<u16> = 30000..=32767;
-/// A new cluster has a leader within this.
+/// Timeout for a new cluster to elect its first leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Those who call them say themselves who they are.
+/// gRPC methods that allow anonymous callers, because they authenticate requests themselves or are public.
 const ANONYMOUS_METHODS: [&str; 3] = [
     "/trireme.v1.Cluster/Join",
     "/trireme.v1.Cluster/Renew",
     "/trireme.v1.Cluster/Authority",
 ];
-/// How long a stopping server waits to hand its leadership over.
+/// How long a stopping server waits for the leader transfer.
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How a server with an empty directory becomes part of a cluster.
 #[derive(Clone, Debug)]
 pub enum Start {
-    /// It is the first.
+    /// Bootstrap a new cluster.
     Bootstrap,
-    /// By one of these servers (host:port), with this token.
+    /// Join through one of these servers (`host:port`) with this token.
     Join {
         servers: Vec<String>,
         token: JoinToken,
     },
-    /// It is none yet and may not become one.
+    /// Only resume an existing server; fail if the directory is empty.
     Resume,
 }
 
@@ -77,48 +77,49 @@ pub enum Start {
 pub struct ServerOptions {
     pub data: PathBuf,
     pub name: String,
-    /// Where others reach this machine. A server that is known already moves there; what is not given stays as it was.
+    /// Address at which other machines reach this server. If it differs from the stored one, the server moves there;
+    /// unset values keep their stored ones.
     pub address: Option<IpAddr>,
     pub api_port: Option<u16>,
     pub peer_port: Option<u16>,
     pub start: Start,
-    /// Of the first family, and after a comma of the other: a known server of IPv4 takes IPv6 up. IPv4's usual ones where
-    /// not given.
+    /// Pod CIDR of the primary IP family, optionally followed by a comma and the secondary one. Adding IPv6 converts an
+    /// IPv4 cluster to dual-stack. Defaults to the standard IPv4 CIDR.
     pub cluster_cidr: Option<String>,
     pub service_cidr: Option<String>,
     pub cluster_domain: String,
     pub timing: Timing,
-    /// How long a revision stays readable: watches that were cut off and lists in pages go on within it.
+    /// How long a revision stays readable, for resuming watches and paginated lists.
     pub history: Duration,
-    /// Of certificates; they are renewed after two thirds of it.
+    /// Lifetime of issued certificates. They are renewed after two thirds of it.
     pub certificate_lifetime: Duration,
-    /// Backups that the server makes by itself.
+    /// Schedule of automatic backups.
     pub backups: Option<Schedule>,
-    /// An AuthenticationConfiguration: who else says who users are.
+    /// Path to an AuthenticationConfiguration file that lists trusted OIDC issuers.
     pub authentication: Option<PathBuf>,
-    /// Of who asks it for what.
+    /// Audit logging settings.
     pub audit: Option<AuditOptions>,
     /// The binary's version and commit, for `trireme status`.
     pub version: String,
 }
 
-/// This server's mesh, and whether something has changed that conditions of its objects depend on.
+/// Inputs of the leader's mesh tasks: this server's mesh, and a signal that status conditions need to be recomputed.
 #[derive(Clone)]
 struct MeshInputs {
     source: MeshSource,
     changes: tokio::sync::watch::Receiver<u64>,
 }
 
-/// Runs a server until `shutdown`; `ready` hears when it serves as a member.
+/// Runs a server until `shutdown`. `ready` is notified once it serves requests as a member.
 pub async fn run(
     options: ServerOptions,
     ready: Arc<Notify>,
     shutdown: CancellationToken,
 ) -> Result<()> {
-    // Another part of the process may have installed it already; it is the same one.
+    // This only fails if the same provider is already installed.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let stop = CancellationToken::new();
-    // A wrong policy is refused before anything is begun.
+    // Start auditing first, so that an invalid policy is rejected before anything else happens.
     let auditing = options.audit.as_ref();
     let auditing = auditing.map(|audit| AuditBackend::start(audit, stop.clone()));
     let auditing = auditing.transpose()?;
@@ -145,7 +146,7 @@ pub async fn run(
             peer = identity.peer_address,
             "moved"
         );
-        // After its certificates, which name its address.
+        // Write the identity only after the certificates, which contain the new address.
         directory.write_identity(&identity)?;
     }
     let credentials = Arc::new(credentials);
@@ -156,8 +157,8 @@ pub async fn run(
     let api_listener = bind(listen_all(port_of(&identity.api_address)?)).await?;
     let peer_listener = bind(listen_all(port_of(&identity.peer_address)?)).await?;
 
-    // Clients are served while leadership is handed over, and then `ended`; peers until the last client has its answer,
-    // which may wait for what the leader has to say.
+    // Shutdown order: clients are served until the leader transfer is done. Peers are served until the last client has
+    // its response, which may depend on the leader.
     let stop_peers = CancellationToken::new();
     let (replica, peer_server) = crate::replica::open(
         &credentials,
@@ -276,7 +277,7 @@ pub async fn run(
         () = supervise_leader_tasks(
             &directory, &identity, &replica, &api, &credentials, &client_tls, &mesh_inputs, &shutdown,
         ) => None,
-        // A replica whose store has failed must not go on; whoever supervises starts it again.
+        // A replica with a failed store must not continue. The supervisor restarts the process.
         failure = replica.failed() => Some(format!("the store has failed: {failure}")),
         () = wait_until_removed(&identity, &replica, &client_tls) => Some(format!(
             "server {} (id {}) was removed from the cluster; to rejoin, empty {} and start with --join",
@@ -290,7 +291,7 @@ pub async fn run(
     }
     transfer_leadership(&replica).await;
     stop.cancel();
-    // A panic in a server task has been reported by the panic hook; here everything ends anyway.
+    // The panic hook has already reported any panic in these tasks, and the server is stopping anyway.
     let _ = api_server.await;
     let _ = compacting.await;
     let _ = following.await;
@@ -304,7 +305,7 @@ pub async fn run(
     Ok(())
 }
 
-/// The identity in the directory, or a new one by bootstrap or joining.
+/// Loads the identity from the data directory, or creates one by bootstrapping or joining.
 async fn load_or_create_identity(
     directory: &Directory,
     options: &ServerOptions,
@@ -377,7 +378,7 @@ async fn load_or_create_identity(
     }
 }
 
-/// Whether a known server is to be reached elsewhere from now on.
+/// Applies the address and port options to `identity`. Returns true if they changed it.
 fn relocate(identity: &mut Identity, options: &ServerOptions) -> Result<bool> {
     let mut moved = false;
     for (own, port) in [
@@ -395,7 +396,8 @@ fn relocate(identity: &mut Identity, options: &ServerOptions) -> Result<bool> {
     Ok(moved)
 }
 
-/// Until the Raft group counts this server: the first makes the group, others ask to be added.
+/// Waits until this server is a member of the Raft group. The first server initializes the group; the others request to
+/// be added.
 async fn become_member(
     directory: &Directory,
     identity: &mut Identity,
@@ -405,7 +407,7 @@ async fn become_member(
 ) -> Result<()> {
     let member = identity.as_member();
     if identity.member {
-        // The log is read behind the open replica.
+        // The log is loaded asynchronously after the replica is opened.
         let read = async {
             while replica.status().members.is_empty() {
                 tokio::time::sleep(LOG_POLL_INTERVAL).await;
@@ -424,11 +426,12 @@ async fn become_member(
                 .initialize(BTreeMap::from([(identity.id, member)]))
                 .await?;
         }
-        // Once it leads, its store can never be found empty again. Without a leader, the next start notes it.
+        // Only record the membership once this server has been the leader, after which its store can never be empty.
+        // Otherwise the next start records it.
         if replica.wait_for_leader(LEADER_TIMEOUT).await.is_none() {
             return Ok(());
         }
-        // Before anything is written: Secrets lie encrypted from the first one on.
+        // Set the cluster version before any write, so that even the first Secret is encrypted.
         let begun = async {
             while !replica.start_at_max_cluster_version().await {
                 tokio::time::sleep(LOG_POLL_INTERVAL).await;
@@ -440,7 +443,7 @@ async fn become_member(
             );
         }
     } else {
-        // One that has moved may be the only server there is.
+        // A server that has moved may be the only member, so include its own address.
         let members = replica.status().members.into_values();
         let mut servers: Vec<String> = members.map(|member| member.api_address).collect();
         servers.extend(identity.others.iter().cloned());
@@ -468,7 +471,7 @@ async fn become_member(
     Ok(())
 }
 
-/// Starts a leader's duties when this server becomes the leader and ends them when it no longer is.
+/// Starts the leader's tasks when this server becomes the leader, and stops them when it loses leadership.
 async fn supervise_leader_tasks(
     directory: &Directory,
     identity: &Identity,
@@ -480,7 +483,7 @@ async fn supervise_leader_tasks(
     shutdown: &CancellationToken,
 ) {
     let mut leadership = replica.leadership();
-    // Controllers publish the authority.
+    // Restart the tasks after a CA rotation, because the controllers publish the CA.
     let mut ca_rotations = credentials.ca_rotations();
     let mut leading: Option<((u64, u64), CancellationToken, JoinHandle<()>)> = None;
     loop {
@@ -491,7 +494,7 @@ async fn supervise_leader_tasks(
             .is_some_and(|(own, ..)| now.is_leader && *own == epoch);
         if !same_term && let Some((_, stop, tasks)) = leading.take() {
             stop.cancel();
-            // Its panics were reported by the panic hook.
+            // The panic hook has already reported any panic.
             let _ = tasks.await;
         }
         if now.is_leader && leading.is_none() {
@@ -521,7 +524,7 @@ async fn supervise_leader_tasks(
     }
 }
 
-/// A leader's duties: what every cluster has, then controllers, published addresses.
+/// Runs the leader's tasks: creates the bootstrap objects, then runs the controllers and publishes the API endpoints.
 async fn run_leader_tasks(
     replica: Arc<Replica>,
     api: Arc<Api>,
@@ -536,7 +539,7 @@ async fn run_leader_tasks(
         "127.0.0.1:{}",
         port_of(&identity.api_address).unwrap_or(6443)
     );
-    // Through this server's own API, like any client (I1).
+    // Write through this server's own API, like any other client.
     let client = match Client::fixed(ClientConfig::new(vec![own], tls, "trireme")) {
         Ok(client) => client,
         Err(error) => {
@@ -597,7 +600,7 @@ async fn run_leader_tasks(
     );
 }
 
-/// Makes the first token known to all servers, once: after that, deleting its Secret revokes it.
+/// Publishes the initial join token as a Secret. This happens only once, so that deleting the Secret revokes the token.
 async fn publish_initial_token(
     client: Client,
     directory: Directory,
@@ -640,8 +643,8 @@ async fn publish_initial_token(
     }
 }
 
-/// Waits for the namespace that every cluster has. A new one makes it when it has a leader, and who has started this
-/// server writes there at once.
+/// Waits until `kube-system` exists. A new cluster creates it after electing a leader, and callers write to it as soon
+/// as the server reports readiness.
 async fn wait_for_bootstrap(replica: &Replica, stopped: &CancellationToken) -> Result<()> {
     let key = trireme_model::kinds::NAMESPACE.key("", token::NAMESPACE);
     let request = RangeRequest {
@@ -659,7 +662,7 @@ async fn wait_for_bootstrap(replica: &Replica, stopped: &CancellationToken) -> R
     Ok(())
 }
 
-/// A stopping leader hands over, so that the cluster need not notice its absence first.
+/// Transfers leadership before shutdown, so that the cluster does not have to wait for an election timeout.
 async fn transfer_leadership(replica: &Replica) {
     let status = replica.status();
     if status.leader != Some(status.id) {
@@ -689,7 +692,7 @@ fn serving_tls(
     tls
 }
 
-/// Streams to nodes are upgraded HTTP/1.1 connections.
+/// Returns the TLS configuration for streams to nodes, which are upgraded HTTP/1.1 connections.
 fn node_tls(mut tls: rustls::ClientConfig) -> rustls::ClientConfig {
     tls.alpn_protocols = vec![b"http/1.1".to_vec()];
     tls

@@ -1,4 +1,4 @@
-//! Objects as they lie in this server's replica, for the parts of it that follow them there.
+//! Reads and watches objects directly in the local replica, for the server's own informers.
 
 use bytes::Bytes;
 use serde_json::Value;
@@ -8,23 +8,23 @@ use trireme_model::meta;
 use trireme_raft::{Replica, Watch};
 use trireme_state::{KeyValue, RangeRequest, Revision};
 
-/// Every object is kept below it.
+/// Storage key prefix of all objects.
 const REGISTRY: &str = "/registry/";
 
-/// The keys below a prefix that ends with a slash; '0' is the byte after it.
+/// Returns the key range for a prefix that ends with a slash. `0` is the byte after `/`.
 fn prefix_range(prefix: &str) -> (Bytes, Bytes) {
     let end = format!("{}0", prefix.trim_end_matches('/'));
     (prefix.to_owned().into(), end.into())
 }
 
-/// What happens to any object after a revision.
+/// Watches all objects for changes after a revision.
 pub fn watch(replica: &Replica, after: Revision) -> Result<Watch, String> {
     let (start, end) = prefix_range(REGISTRY);
     let watch = replica.watch(start, end, after);
     watch.map_err(|error| error.to_string())
 }
 
-/// The objects of a kind at a revision.
+/// Lists the objects of a kind at a revision.
 pub fn all(replica: &Replica, kind: &Kind, revision: Revision) -> Result<Vec<KeyValue>, String> {
     let (start, end) = prefix_range(&kind.prefix(None));
     let reply = replica.range(&RangeRequest {
@@ -41,7 +41,7 @@ pub fn key(kind: &Kind, kv: &KeyValue) -> Option<ObjectKey> {
     Some(ObjectKey::new(namespace, name))
 }
 
-/// With its version, and without the managers of its fields.
+/// Decodes a stored object, with its `resourceVersion` set and without `managedFields`.
 pub fn object(kv: &KeyValue) -> Option<Value> {
     let mut value: Value = meta::read_unmanaged(&kv.value)
         .inspect_err(|error| {

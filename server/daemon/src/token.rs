@@ -1,7 +1,7 @@
-//! Join tokens as the cluster keeps them; their text form is [`JoinToken`]'s.
+//! Storage and validation of join tokens. [`JoinToken`] defines their text format.
 //!
-//! Secrets are kept as objects of kind Secret in `kube-system`, type [`SECRET_TYPE`], one for each
-//! token, so that every server honours them and deleting one revokes it.
+//! Each token is stored as a Secret of type [`SECRET_TYPE`] in `kube-system`, so every server accepts it and deleting
+//! the Secret revokes it.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -15,14 +15,15 @@ use trireme_state::RangeRequest;
 
 pub const SECRET_TYPE: &str = "trireme.io/join-token";
 pub const NAMESPACE: &str = "kube-system";
-/// The token that the first server makes.
+/// Name of the Secret of the token that the first server creates.
 pub const FIRST_NAME: &str = "join-token";
-/// 192 bits, which nobody guesses over a network.
+/// Length of a token's secret: 192 bits, which cannot be guessed.
 const SECRET_BYTES: usize = 24;
-/// Secrets in `kube-system` that a check of a token looks at.
+/// Maximum number of Secrets in `kube-system` that are searched for a token.
 const MAX_SECRETS: usize = 1000;
 
-/// The Secret's name for the token that a cluster began with. One that began with another's state has that one's, too.
+/// Returns the Secret name for a cluster's initial token. A restored cluster needs a distinct name, because it also
+/// contains the original cluster's Secret.
 pub fn first_name(token: &JoinToken, restored: bool) -> String {
     if !restored {
         return FIRST_NAME.to_owned();
@@ -32,22 +33,22 @@ pub fn first_name(token: &JoinToken, restored: bool) -> String {
     format!("{FIRST_NAME}-{}", digits.collect::<String>())
 }
 
-/// A new random token for the cluster with this root certificate (SHA-256 of its DER).
+/// Generates a random token for the cluster whose CA certificate (DER) has this SHA-256 hash.
 pub fn generate(ca_sha256: [u8; 32]) -> JoinToken {
     let secret: [u8; SECRET_BYTES] = rand::random();
     JoinToken::new(secret.to_vec(), ca_sha256)
 }
 
-/// What a token opens, and until when.
+/// Restrictions of a token: the roles that it admits, and its expiry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TokenRestrictions {
-    /// Nodes alone: the authorities' keys are for servers.
+    /// True if only nodes may join. A joining server would receive the CA keys.
     pub nodes_only: bool,
-    /// `None`: until it is revoked.
+    /// Expiry time; `None` if the token is valid until it is revoked.
     pub expires_at: Option<Timestamp>,
 }
 
-/// Why a token opens nothing.
+/// The reason why a token is rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TokenRejection {
     #[error(
@@ -71,7 +72,7 @@ impl TokenRestrictions {
         }
     }
 
-    /// Of a token's Secret.
+    /// Reads the restrictions from a token's Secret.
     pub fn of(object: &Value) -> TokenRestrictions {
         let text = |field: &str| {
             let encoded = object["data"][field].as_str()?;
@@ -79,13 +80,13 @@ impl TokenRestrictions {
         };
         TokenRestrictions {
             nodes_only: text("for").as_deref() == Some("node"),
-            // One that cannot be read is over: it was to end.
+            // Treat an unparsable expiry as expired, because the token was meant to expire.
             expires_at: text("ends").map(|ends| ends.parse().unwrap_or(Timestamp::UNIX_EPOCH)),
         }
     }
 }
 
-/// The Secret object that makes a token valid.
+/// Returns the Secret that makes a token valid.
 pub fn object(
     name: &str,
     token: &JoinToken,
@@ -111,14 +112,14 @@ pub fn object(
     })
 }
 
-/// What this server's state knows of the token. Call after a read barrier.
+/// Looks up a token in the local replica and returns its restrictions. Call it after a read barrier.
 pub fn terms(
     replica: &Replica,
     token: &JoinToken,
 ) -> Result<Option<TokenRestrictions>, trireme_state::RangeError> {
     let start = kinds::SECRET.prefix(Some(NAMESPACE)).into_bytes();
     let mut end = start.clone();
-    // The prefix ends in '/', whose successor bounds every key below it.
+    // The prefix ends in `/`, so incrementing that byte gives the end of the range.
     if let Some(last) = end.last_mut() {
         *last += 1;
     }
@@ -140,7 +141,7 @@ pub fn terms(
     }))
 }
 
-/// Compares in time that depends on the lengths only.
+/// Compares in constant time, which only depends on the lengths.
 fn constant_time_eq(left: &[u8], right: &[u8]) -> bool {
     left.len() == right.len()
         && left

@@ -1,9 +1,9 @@
-//! Certificates for the mesh's workloads, by which their proxies know each other.
+//! Issues the mTLS certificates of mesh workloads.
 
 use trireme_identity::{AuthorityError, CertificateAuthority};
 use trireme_xds_server::mesh::CertificateOrder;
 
-/// A certificate, and a new key unless the workload has its own; both in PEM.
+/// Returns a certificate chain and a new private key, both PEM. The key is empty if the workload sent a CSR.
 pub(crate) fn issue(order: &CertificateOrder) -> Option<(Vec<u8>, Vec<u8>)> {
     let result = try_issue(order).inspect_err(|error| {
         tracing::error!(%error, identity = order.identity, "failed to issue a workload certificate");

@@ -1,12 +1,13 @@
-//! The page's files, and what a browser may do with them.
+//! Serves the dashboard's static files with their security headers.
 
 use bytes::Bytes;
 use http::{Response, StatusCode, header};
 
-/// Where the page is.
+/// URL path of the dashboard.
 pub const ROOT: &str = "/dashboard/";
 
-/// Its own files and its own server; no text ever becomes HTML or code, and no other site frames it.
+/// Content Security Policy: only same-origin files and connections, no conversion of strings to HTML or code, and no
+/// framing.
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
     base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'";
 
@@ -21,7 +22,7 @@ macro_rules! embedded {
 
 static FILES: &[(&str, &[u8])] = include!(concat!(env!("OUT_DIR"), "/files.rs"));
 
-/// The answer for a path, if it is one of the page's.
+/// Returns the response for `path` if it is one of the dashboard's files.
 pub fn file(path: &str) -> Option<Response<Bytes>> {
     if path == ROOT.trim_end_matches('/') {
         let found = Response::builder().status(StatusCode::FOUND);

@@ -1,4 +1,5 @@
-//! Where questions meet reports: what this server wishes of its proxies, and what they have said.
+//! Telemetry hub: matches users' queries with proxies' reports. It tracks what this server requests from its proxies
+//! and stores what they report.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -14,10 +15,10 @@ use crate::tap::Taps;
 use crate::traces::Store;
 use crate::traffic::Window;
 
-/// How long a question holds: several times what a round takes in which a server does not answer.
+/// How long a query stays active, in seconds: several times the duration of a poll in which one server times out.
 pub const QUERY_TTL_SECONDS: u64 = 10;
 
-/// A proxy, as far as it has proven who it is.
+/// The authenticated identity of a proxy.
 pub struct ProxyIdentity {
     pub workload: Party,
     pub pod: String,
@@ -41,7 +42,7 @@ pub struct Hub {
     start: Instant,
     state: Mutex<State>,
     queried: Notify,
-    /// Changes when some proxy's wish may have.
+    /// Notified when the telemetry requested from some proxy may have changed.
     pub subscription_changes: watch::Sender<()>,
 }
 
@@ -61,7 +62,8 @@ impl Hub {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// `change` is told the second that it is; it begins questions or ends them, not both.
+    /// Runs `change` with the current second. It may start queries or expire them, but not both, because changes are
+    /// detected by their count.
     fn with<T>(&self, change: impl FnOnce(&mut State, u64) -> T) -> T {
         let mut state = self.lock();
         let before = state.active_queries();
@@ -72,7 +74,7 @@ impl Hub {
         result
     }
 
-    /// Answers a question, which is forgotten in time.
+    /// Runs a query, and keeps the expiry task running until the query has expired.
     pub fn query<T>(&self, run: impl FnOnce(&mut State, u64) -> T) -> T {
         self.queried.notify_one();
         self.with(|state, now_s| {
@@ -81,7 +83,7 @@ impl Hub {
         })
     }
 
-    /// Waits for a question, and then until none holds any more.
+    /// Waits for a query, then expires queries every second until none is active.
     pub async fn expire_queries(&self) {
         self.queried.notified().await;
         let expire = |state: &mut State, now_s| {
@@ -180,7 +182,7 @@ impl ProxyIdentity {
     }
 }
 
-/// Leaves a text short, and without anything that a terminal would obey.
+/// Truncates a string and replaces its control characters, which a terminal would interpret.
 fn sanitize(text: &mut String) {
     if text.len() > MAX_TEXT_BYTES || text.contains(char::is_control) {
         *text = truncated(text).replace(char::is_control, "?");

@@ -1,16 +1,18 @@
-//! The dashboard: a page (`page/`) that speaks to Kubernetes' API as its user, and answers to what that API does not know: the
-//! mesh's traffic, single requests, traces, the servers' health, why a pod has no node.
+//! The dashboard: a web page (`page/`) that calls the Kubernetes API as its user, and query endpoints for what that API
+//! lacks: mesh traffic, individual requests, traces, server health and scheduling explanations.
 //!
-//! In: the reports of the proxies that are connected to this server, and questions of authenticated users. Out: wishes to
-//! those proxies, and JSON. The server that is asked asks the others for their part, and names those that did not answer.
+//! It receives reports from the proxies that are connected to this server, and queries from authenticated users. It
+//! sends telemetry subscriptions to those proxies, and JSON to the users. The queried server fetches the other servers'
+//! partial results, and lists those that did not respond.
 //!
 //! Invariants:
-//! - A question holds for a few seconds, and who goes on looking asks again: so his rights are checked again, and any server
-//!   can answer. While no question holds, nothing here has a timer, and proxies count nothing for it.
-//! - What a proxy reports counts for the namespace that its token proves, whatever it says.
-//! - All that is kept has a limit, and lies in memory.
+//! - A query stays active for a few seconds, so clients poll. Permissions are therefore rechecked, and any server can
+//!   respond. While no query is active, no timer runs and proxies collect nothing for the dashboard.
+//! - A proxy's reports are attributed to the namespace of its token, whatever they claim.
+//! - All state is bounded and in memory.
 //!
-//! Deliberately absent: history (that is Prometheus' and a collector's), sessions and cookies, rights of its own.
+//! There is deliberately no history (use Prometheus and a trace collector), no sessions or cookies, and no separate
+//! permission model.
 
 #![forbid(unsafe_code)]
 
@@ -38,17 +40,17 @@ pub use stream::Reports;
 pub use tap::Tapped;
 pub use traffic::{Row, Traffic};
 
-/// One server's.
+/// The dashboard backend of one server.
 pub struct Dashboard {
     hub: Arc<hub::Hub>,
     servers: servers::Servers,
-    /// An explanation reads all pods and nodes: one at a time.
+    /// Allows one scheduling explanation at a time, because each reads all pods and nodes.
     explaining: Semaphore,
     shutdown: CancellationToken,
 }
 
 impl Dashboard {
-    /// `tls` is what this server asks others with.
+    /// Creates the backend. `tls` is used for requests to other servers.
     pub fn new(
         replica: Arc<Replica>,
         tls: rustls::ClientConfig,
@@ -62,12 +64,12 @@ impl Dashboard {
         })
     }
 
-    /// The gRPC service that proxies report to; `admit` says whether one is who it claims to be.
+    /// Returns the gRPC service that proxies report to. `admit` verifies a proxy's claimed identity.
     pub fn reports(&self, admit: stream::Admit) -> Reports {
         Reports::new(self.hub.clone(), admit, self.shutdown.clone())
     }
 
-    /// The API's port with the dashboard on it.
+    /// Returns the API port's handler with the dashboard mounted on it.
     pub fn port(self: Arc<Self>, api: Arc<Api>) -> Port {
         Port::new(api.clone()).with_dashboard(
             file,
@@ -79,7 +81,7 @@ impl Dashboard {
         )
     }
 
-    /// Forgets what nobody asks for any more, until the server ends.
+    /// Expires inactive queries and closes idle connections, until shutdown.
     pub fn run_expiry(self: Arc<Self>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             while self

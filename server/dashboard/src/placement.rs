@@ -1,4 +1,4 @@
-//! Why a pod has no node, by the scheduler's own code.
+//! Explains why a pod is not scheduled, using the scheduler's own code.
 
 use trireme_api::{Api, Identity};
 use trireme_client::ListOptions;
@@ -11,7 +11,8 @@ use trireme_model::status::Status;
 use crate::Dashboard;
 use crate::servers::unavailable;
 
-/// The answer names nodes and other people's pods, so it is for those who may list all that the scheduler reads.
+/// Explains a pod's scheduling. The result names nodes and other users' pods, so it requires permission to list
+/// everything that the scheduler reads.
 pub async fn explain(
     dashboard: &Dashboard,
     api: &Api,

@@ -1,5 +1,7 @@
-//! What can be asked, and by whom. Figures are for who may list a namespace's pods; single requests and spans for who may read
-//! their logs, where a proxy writes the same; the servers' health for who may read their metrics.
+//! The dashboard's query endpoints and their authorization.
+//!
+//! Traffic metrics require permission to list a namespace's pods. Individual requests and spans require permission to
+//! read pod logs, to which a proxy writes the same data. Server health requires permission to read `/metrics`.
 
 use std::collections::BTreeMap;
 
@@ -17,14 +19,14 @@ use crate::traffic::{PartialTraffic, Traffic};
 use crate::{Dashboard, placement};
 
 pub const QUERY_PREFIX: &str = "/dashboard/api/";
-/// Below it, servers ask each other for their parts.
+/// Path prefix under which servers fetch each other's partial results.
 const PARTIAL_PREFIX: &str = "part/";
 
-/// What all servers say together.
+/// The combined result from all servers.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct QueryResponse<T> {
     pub found: T,
-    /// The servers whose part it lacks, and why.
+    /// The servers whose results are missing, each with the reason.
     pub missing: BTreeMap<String, String>,
 }
 
@@ -37,7 +39,7 @@ impl<T> QueryResponse<T> {
     }
 }
 
-/// Where a question is asked.
+/// Returns the URL path of a query.
 pub fn path_of(endpoint: &str, parameters: &[(&str, &str)]) -> String {
     let query = form_urlencoded::Serializer::new(String::new())
         .extend_pairs(parameters)
@@ -45,7 +47,7 @@ pub fn path_of(endpoint: &str, parameters: &[(&str, &str)]) -> String {
     format!("{QUERY_PREFIX}{endpoint}?{query}")
 }
 
-/// A question's parameters, and this server's part of each answer.
+/// The parameters of a query, with methods that compute this server's partial result.
 struct Query(BTreeMap<String, String>);
 
 impl Query {
@@ -84,7 +86,7 @@ impl Query {
         }
     }
 
-    /// Where the others have their part.
+    /// Returns the path at which other servers return their partial results for this query.
     fn peer_path(&self, endpoint: &str) -> String {
         let pairs = self
             .0
@@ -158,7 +160,7 @@ pub async fn handle(
         Permission::ProxyDashboard.check(api, user)?;
         return partial_result(hub, endpoint, &query);
     }
-    // Any question may open connections, which are closed after the last.
+    // Any query may open connections to other servers. Register it, so that they are closed after the last one.
     hub.query(|_, _| ());
     let namespace = query.text("namespace").to_owned();
     match endpoint {
@@ -209,7 +211,7 @@ pub async fn handle(
         }
         "trace" => {
             query.allow_only(&["id"])?;
-            // B3's ids may have half the digits.
+            // B3 trace IDs may have only 16 digits.
             query.set(
                 "id",
                 format!("{:0>32}", query.text("id").to_ascii_lowercase()),
@@ -244,7 +246,8 @@ fn partial_result(hub: &Hub, endpoint: &str, query: &Query) -> Result<Vec<u8>, S
     }
 }
 
-/// The spans of some traces in the order of their beginnings, as far as their namespaces are open to the user.
+/// Returns the spans of the requested traces in order of start time, limited to namespaces whose logs the user may
+/// read.
 async fn spans(
     dashboard: &Dashboard,
     api: &Api,

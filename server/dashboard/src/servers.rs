@@ -1,4 +1,4 @@
-//! The other servers: their parts of an answer, and their health.
+//! Queries the other servers for their partial results and their health.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -13,13 +13,13 @@ use trireme_raft::Replica;
 
 use crate::query::QueryResponse;
 
-/// How long an answer waits for a server's part.
+/// Timeout for another server's partial result.
 const PART_TIMEOUT: Duration = Duration::from_millis(1500);
 
 pub struct Servers {
     replica: Arc<Replica>,
     tls: rustls::ClientConfig,
-    /// By the addresses of members, while somebody looks.
+    /// Clients by member address, kept while any query is active.
     clients: Mutex<BTreeMap<String, Client>>,
 }
 
@@ -54,12 +54,12 @@ impl Servers {
         Ok(client)
     }
 
-    /// Open connections cost pings.
+    /// Closes all connections, which would otherwise keep sending pings.
     pub fn close_connections(&self) {
         self.clients().clear();
     }
 
-    /// A client of this server, with a server's rights.
+    /// Returns a client of this server, with a server's permissions.
     pub fn local_client(&self) -> Result<Client, Status> {
         let own = self.replica.member(self.replica.status().id);
         let own = own
@@ -83,7 +83,7 @@ impl Servers {
         }
     }
 
-    /// This server's part, and what the others have at `path`.
+    /// Returns this server's partial result together with those that the other servers return at `path`.
     pub async fn fan_out<T: DeserializeOwned>(&self, own: T, path: &str) -> QueryResponse<Vec<T>> {
         let mut status = self.replica.status();
         status.members.remove(&status.id);
@@ -105,7 +105,7 @@ impl Servers {
         response
     }
 
-    /// What `trireme status` says of them.
+    /// Returns the health of all servers, as shown by `trireme status`.
     pub async fn health(&self) -> Result<Value, Status> {
         let reply = self
             .local_client()?

@@ -1,4 +1,4 @@
-//! A proxy's stream: reports come, wishes go.
+//! The telemetry stream of a proxy: receives its reports, and sends it subscription updates.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -19,21 +19,22 @@ use trireme_xds::report::{PATH, Party, Report, ReportSubscription, SERVICE, trun
 
 use crate::hub::{Hub, ProxyIdentity};
 
-/// As many as streams of configuration.
+/// Maximum number of streams, the same as for xDS.
 const MAX_STREAMS: usize = 4096;
-/// A report with all that it may hold has some 300 KB.
+/// Maximum message size. The largest valid report is about 300 KB.
 const MAX_REPORT_BYTES: usize = 1 << 20;
-/// A proxy says who it is as it opens its stream.
+/// Timeout for the first message, in which a proxy identifies itself.
 const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a token that was shown once counts: a little longer than for the configuration, with which a proxy ends this, too.
+/// Maximum age of a stream, whose token is only checked once. It is slightly longer than for xDS, because a proxy
+/// closes this stream together with that one.
 const MAX_AGE: Duration = Duration::from_secs(75 * 60);
-/// After a report, the next waits so long: no proxy keeps a server busy.
+/// Minimum interval between reports, so that no proxy can keep a server busy.
 const MIN_REPORT_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Says whether the caller may be this node.
+/// Checks that the caller may act as this xDS node.
 pub type Admit = Arc<dyn Fn(&Extensions, &Node) -> Result<(), Status> + Send + Sync>;
 
-/// The service of [`trireme_xds::report`].
+/// The gRPC service defined in [`trireme_xds::report`].
 #[derive(Clone)]
 pub struct Reports {
     hub: Arc<Hub>,
@@ -101,7 +102,7 @@ struct ReportStream {
 }
 
 impl ReportStream {
-    /// Takes reports until there is another wish.
+    /// Processes reports until the proxy's subscription changes, and returns the new one.
     async fn next(mut self) -> Result<Option<(ReportSubscription, ReportStream)>, Status> {
         let subscription = loop {
             tokio::select! {

@@ -1,4 +1,4 @@
-//! Single requests, kept for who taps until he asks again.
+//! Request taps: buffers individual requests for a client until its next poll.
 
 use std::collections::BTreeMap;
 use std::sync::Weak;
@@ -9,18 +9,19 @@ use trireme_xds::report::{Call, Filter};
 
 use crate::hub::{ProxyIdentity, QUERY_TTL_SECONDS};
 
-/// Each is a test on every request of its proxies.
+/// Maximum number of taps. Each adds a check to every request of its proxies.
 const MAX_TAPS: usize = 64;
-/// So that nobody takes them all; who changes his filter leaves one behind for a few seconds.
+/// Maximum number of taps per user, so that one user cannot take them all. Changing a filter leaves the old tap open
+/// for a few seconds.
 const MAX_TAPS_PER_USER: usize = 16;
-/// Requests that wait for one tap's next question: a few screens, 300 KB.
+/// Maximum number of requests buffered per tap between polls: a few screens, about 300 KB.
 const MAX_BUFFERED_CALLS: usize = 500;
 
-/// Who wants which requests of which proxies; what is empty means any.
+/// A user's selection of proxies and requests. Empty fields match anything.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Tap {
     pub user: String,
-    /// Tells the same user's equal taps apart.
+    /// Distinguishes otherwise identical taps of the same user.
     pub id: String,
     pub namespace: String,
     pub workload: String,
@@ -37,14 +38,14 @@ impl Tap {
     }
 }
 
-/// What has come since the last question.
+/// The requests that a tap has captured since its last poll.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Tapped {
     pub calls: Vec<Call>,
-    /// At most so many more were left out for want of room.
+    /// Upper bound on the number of requests that were dropped because a buffer was full.
     pub skipped: u64,
-    /// The proxies that it is on.
+    /// Number of proxies that the tap matches.
     pub proxies: usize,
 }
 
@@ -63,9 +64,9 @@ impl Tapped {
 
 #[derive(Default)]
 pub struct Taps {
-    /// With the second in which each ends.
+    /// The open taps, each with its expiry second and its buffer.
     open: BTreeMap<Tap, (u64, Tapped)>,
-    /// Those whose streams have ended go when the next one comes.
+    /// The connected proxies. Disconnected ones are removed when the next one connects.
     members: Vec<Weak<ProxyIdentity>>,
 }
 
@@ -74,7 +75,7 @@ impl Taps {
         self.open.len()
     }
 
-    /// Counts a proxy for as long as it lives.
+    /// Registers a proxy until it is dropped.
     pub fn join(&mut self, member: Weak<ProxyIdentity>) {
         self.members.retain(|known| known.strong_count() > 0);
         self.members.push(member);
@@ -104,7 +105,7 @@ impl Taps {
         self.open.retain(|_, (until_s, _)| now_s < *until_s);
     }
 
-    /// Takes what waits for a tap; the first time opens it.
+    /// Returns and clears a tap's buffered requests. The first call opens the tap.
     pub fn drain(&mut self, tap: Tap, now_s: u64) -> Result<Tapped, Status> {
         let own = self.open.keys().filter(|it| it.user == tap.user).count();
         if (own >= MAX_TAPS_PER_USER || self.count() >= MAX_TAPS) && !self.open.contains_key(&tap) {

@@ -1,4 +1,5 @@
-//! The newest spans of this server's proxies. A trace lies in parts on the servers whose proxies it has passed.
+//! In-memory store of the newest spans from this server's proxies. A trace is spread over the servers whose proxies it
+//! passed through.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -6,14 +7,15 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use prost::Message as _;
 use trireme_xds::report::{Call, Filter};
 
-/// Some 25,000 spans. When it is full, the namespace that has most loses its oldest.
+/// Capacity of the store: about 25,000 spans. When it is full, the largest namespace loses its oldest span.
 const MAX_BYTES: usize = 16 << 20;
-/// Traces in an answer: a screen or two.
+/// Maximum number of traces in a response: a screen or two.
 pub const MAX_TRACES: usize = 50;
-/// Spans of one trace and namespace in a server's answer; a client that sends one id for ever makes more.
+/// Maximum number of spans per trace and namespace in one server's response. A client that keeps reusing a trace ID
+/// exceeds it.
 const MAX_SPANS: usize = 200;
 
-/// What one span of a trace has to be; what is empty means any.
+/// Criteria that at least one span of a trace must match. Empty fields match anything.
 #[derive(Default)]
 pub struct Search<'a> {
     pub namespace: &'a str,
@@ -22,7 +24,7 @@ pub struct Search<'a> {
     pub min_duration_us: u64,
 }
 
-/// When a span began, and its trace.
+/// A search hit: a span's start time and its trace ID.
 pub type TraceHit = (u64, String);
 
 #[derive(Default)]
@@ -45,7 +47,7 @@ pub fn is_id(text: &str) -> bool {
     text.len() == 32 && text.bytes().all(|it| it.is_ascii_hexdigit())
 }
 
-/// The newest traces of these, each once.
+/// Returns the newest distinct traces among the hits.
 pub fn newest<Id: Ord + Clone>(mut found: Vec<(u64, Id)>) -> Vec<(u64, Id)> {
     found.sort_unstable_by_key(|(start, _)| Reverse(*start));
     let mut seen = BTreeSet::new();

@@ -1,4 +1,4 @@
-//! The last seconds of traffic: one server's part of them, and all parts together.
+//! Live traffic metrics: each server's sliding window of the last seconds, and their aggregation across servers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,15 +8,16 @@ use trireme_xds::report::{Counts, Ejected, Flow, FlowKey, Party};
 
 use crate::hub::QUERY_TTL_SECONDS;
 
-/// What rates are the mean of: steady at a few requests a second, and quick to show a change.
+/// Window over which rates are averaged, in seconds: stable at a few requests per second, and quick to show a change.
 const WINDOW_SECONDS: u64 = 15;
-/// From a wish to the first whole second that all proxies report in.
+/// Seconds from a subscription until the first full second for which all proxies report.
 const WARMUP_SECONDS: u64 = 2;
-/// An ejected host is reported every second; one that was not for so long is back.
+/// An ejected host is reported every second. After this many seconds without a report, it counts as restored.
 const EJECTION_TTL_SECONDS: u64 = 3;
-/// Ways, and ejected hosts: with some 10 KB for each way's seconds, 40 MB while somebody looks at a large mesh.
+/// Maximum number of flows, and of ejected hosts. At about 10 KB per flow, this is 40 MB while a large mesh is
+/// observed.
 const MAX_TRACKED_FLOWS: usize = 4096;
-/// Namespaces that are looked at, each by itself.
+/// Maximum number of namespaces that are observed individually.
 const MAX_SUBSCRIPTIONS: usize = 256;
 
 struct NamespaceSubscription {
@@ -24,17 +25,17 @@ struct NamespaceSubscription {
     until_s: u64,
 }
 
-/// What this server's proxies have reported of the namespaces that somebody looks at.
+/// The traffic that this server's proxies have reported for the observed namespaces.
 #[derive(Default)]
 pub struct Window {
-    /// By namespace; the empty one is all.
+    /// Active subscriptions by namespace; the empty name means all namespaces.
     subscriptions: BTreeMap<String, NamespaceSubscription>,
-    /// By the second in which they were reported.
+    /// Counts of each flow, by the second in which they were reported.
     flows: BTreeMap<FlowKey, BTreeMap<u64, Counts>>,
     ejected: BTreeMap<Ejected, u64>,
 }
 
-/// One server's answer.
+/// One server's partial result.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PartialTraffic {
@@ -82,7 +83,8 @@ impl Window {
         });
     }
 
-    /// What the proxies of a namespace have reported in whole seconds; from now on they do.
+    /// Subscribes to a namespace or renews the subscription, and returns what its proxies have reported for full
+    /// seconds.
     pub fn observe(&mut self, namespace: &str, now_s: u64) -> Result<PartialTraffic, Status> {
         if self.subscriptions.len() >= MAX_SUBSCRIPTIONS
             && !self.subscriptions.contains_key(namespace)
@@ -130,31 +132,32 @@ impl Window {
     }
 }
 
-/// What went one way.
+/// The traffic of one flow.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Row {
     #[serde(flatten)]
     pub way: FlowKey,
-    /// Requests or connections a second.
+    /// Requests or connections per second.
     pub rate: f64,
     pub bytes_rate: f64,
     pub counts: Counts,
 }
 
-/// The mesh's traffic, in which a request that both of its proxies saw counts once, as its client saw it.
+/// The mesh's traffic. A request that both of its proxies reported is counted once, from the client's side.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Traffic {
-    /// How long every server has measured; 0 at first.
+    /// Number of seconds that all servers have measured; initially 0.
     pub seconds: u64,
     pub rows: Vec<Row>,
     pub ejected: BTreeSet<Ejected>,
-    /// A server had no room for some ways.
+    /// True if a server dropped flows because it reached its limit.
     pub full: bool,
 }
 
-/// Who is at the ends of a way, as both of its proxies know it: a plain connection does not tell its source.
+/// Returns the endpoints of a flow that both of its proxies know. The source of a plain TCP connection is unknown to
+/// the server side.
 fn ends(way: &FlowKey) -> (Option<Party>, Party) {
     (
         (!way.tcp).then(|| way.source.clone()),
@@ -191,7 +194,7 @@ impl Traffic {
         let plaintext = ends_of(|way| way.inbound && !way.mutual);
         for (mut way, row) in rows {
             let ends = ends(&way);
-            // A connection in the clear may be anybody's.
+            // A plaintext TCP connection could come from any client, so it is not deduplicated.
             if way.inbound && sent.contains(&ends) && (way.mutual || !way.tcp) {
                 continue;
             }
@@ -211,7 +214,7 @@ mod tests {
     use super::*;
     use crate::hub::tests::member;
 
-    /// Ten requests from shop to bank, which take 10 to 100 ms; the slowest fails.
+    /// Returns ten requests from shop to bank that take 10 to 100 ms; the slowest one fails.
     fn flow(inbound: bool) -> Flow {
         let mut counts = Counts::default();
         for number in 1..=10 {

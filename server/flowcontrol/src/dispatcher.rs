@@ -1,4 +1,4 @@
-//! All levels of a server, and the requests in them.
+//! The API Priority and Fairness dispatcher: holds a server's priority levels and their queued and executing requests.
 
 use std::sync::Arc;
 
@@ -7,30 +7,31 @@ use crate::metrics::{DURATION_BOUNDS, FlowReport, LevelReport, RejectReason, WID
 use crate::rules::{Distinguisher, Request, Schema};
 use crate::shuffle_sharding::flow_hash;
 
-/// Level and schema for what no schema is for.
+/// Index of the catch-all level and flow, used for requests that match no FlowSchema.
 const CATCH_ALL_INDEX: usize = 0;
 const CATCH_ALL: &str = "catch-all";
 
-/// What is in force. Schemas whose level is not among the levels are left out.
+/// The FlowSchemas and priority levels to apply. Schemas that reference a missing level are ignored.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Configuration {
     pub levels: Vec<LevelSpec>,
     pub schemas: Vec<Schema>,
 }
 
-/// What a request was classified as, for its client: uids, since names might say more than he should know.
+/// A request's classification, as reported to the client. It uses UIDs, because names could reveal information that the
+/// client may not read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Classification {
     pub schema_uid: String,
     pub level_uid: String,
 }
 
-/// A request that has come and not gone. Each is given back once, by [`Dispatcher::finish`].
+/// Handle for a queued or executing request. Each must be returned exactly once, through [`Dispatcher::finish`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ticket(usize);
 
 impl Ticket {
-    /// Tickets that are out at the same time have different numbers, and these are small.
+    /// Returns the ticket's number. Numbers are small, and unique among outstanding tickets.
     pub fn number(self) -> usize {
         self.0
     }
@@ -63,11 +64,11 @@ struct Slot {
     queue: usize,
     width: u64,
     is_watch: bool,
-    /// When it came, or began.
+    /// When the request arrived or, once it is executing, when it started.
     since_us: u64,
 }
 
-/// The requests of one schema.
+/// A FlowSchema, its priority level and the metrics of its requests.
 #[derive(Debug)]
 struct Flow {
     schema: Schema,
@@ -83,14 +84,14 @@ impl Flow {
     }
 }
 
-/// See the crate's page.
+/// The API Priority and Fairness state of one server. See the crate documentation.
 #[derive(Debug)]
 pub struct Dispatcher {
-    /// Of all levels together.
+    /// The server's concurrency limit: the total seats of all levels.
     seats: u64,
     levels: Vec<Level>,
     flows: Vec<Flow>,
-    /// Those in force, as they are asked.
+    /// Indexes of the active flows, in matching order.
     order: Vec<usize>,
     slots: Vec<Slot>,
     free: Vec<usize>,
@@ -98,8 +99,8 @@ pub struct Dispatcher {
 }
 
 impl Dispatcher {
-    /// `seats` is the number of requests that the server works on at once, exempt ones aside. Until it is configured, all
-    /// requests belong to one level.
+    /// Creates a dispatcher. `seats` is the number of non-exempt requests that the server executes concurrently. Until
+    /// it is configured, all requests belong to one level.
     pub fn new(seats: u64) -> Dispatcher {
         let level = LevelSpec {
             name: CATCH_ALL.to_owned(),
@@ -133,7 +134,8 @@ impl Dispatcher {
         dispatcher
     }
 
-    /// Puts another configuration into force. Requests under way or waiting stay where they are. Answers who begins.
+    /// Applies a new configuration. Executing and queued requests stay in their current level and queue. Returns the
+    /// requests that can now start.
     pub fn configure(&mut self, configuration: Configuration, now_us: u64) -> Vec<Ticket> {
         for level in &mut self.levels[CATCH_ALL_INDEX + 1..] {
             level.active = false;
@@ -167,12 +169,12 @@ impl Dispatcher {
             self.levels[index].configure(spec);
             return;
         }
-        // The place of one that is gone and has nothing left to do.
+        // Reuse the slot of a removed level that has drained.
         let mut levels = self.levels.iter();
         match levels.position(|level| !level.active && level.is_idle()) {
             Some(index) => {
                 self.levels[index] = Level::new(spec);
-                // Its schemas are none of the new one's.
+                // The old level's flows must not be mistaken for flows of the new one.
                 let old = self.flows.iter_mut().filter(|flow| flow.level == index);
                 old.for_each(|flow| flow.schema.name.clear());
             }
@@ -226,7 +228,7 @@ impl Dispatcher {
         }
     }
 
-    /// Seats that levels may borrow; below zero while those that lent them want them back.
+    /// Returns the number of seats available for borrowing. It is negative while lenders are reclaiming their seats.
     fn unclaimed(&self) -> i64 {
         let levels = self.levels.iter();
         levels
@@ -234,7 +236,7 @@ impl Dispatcher {
             .sum()
     }
 
-    /// Requests tell their times from several threads.
+    /// Advances the clock monotonically, because timestamps come from several threads.
     fn advance(&mut self, now_us: u64) {
         self.now_us = self.now_us.max(now_us);
     }
@@ -246,8 +248,8 @@ impl Dispatcher {
             .unwrap_or(CATCH_ALL_INDEX)
     }
 
-    /// A request comes that takes `width` seats, or as many as its level allows. It waits until its ticket is among those
-    /// that another call answers with.
+    /// Admits a request that needs `width` seats, capped at its level's maximum. A queued request waits until a later
+    /// call returns its ticket.
     pub fn arrive(&mut self, request: &Request<'_>, width: u64, now_us: u64) -> Arrival {
         self.advance(now_us);
         let now_us = self.now_us;
@@ -258,7 +260,7 @@ impl Dispatcher {
         let classification = flow.classification.clone();
         let number = match level.spec.response {
             LimitResponse::Queue { .. } => flow_hash(&flow.schema.name, flow.schema.flow(request)),
-            // There is one queue.
+            // These levels have a single queue.
             LimitResponse::Exempt | LimitResponse::Reject => 0,
         };
         let width = width.clamp(1, level.max_width());
@@ -313,13 +315,13 @@ impl Dispatcher {
         }
     }
 
-    /// Whether a request has begun.
+    /// Returns true if the request has started executing.
     pub fn is_executing(&self, ticket: Ticket) -> bool {
         self.slots[ticket.0].state == State::Running
     }
 
-    /// A request that has waited long enough goes; answers after how many seconds it may come again, and who begins now.
-    /// `None` where it has just begun itself.
+    /// Removes a request that timed out in its queue. Returns its `Retry-After` seconds and the requests that can now
+    /// start, or `None` if it has just started itself.
     pub fn time_out(&mut self, ticket: Ticket, now_us: u64) -> Option<(u32, Vec<Ticket>)> {
         if self.is_executing(ticket) {
             return None;
@@ -330,7 +332,7 @@ impl Dispatcher {
         Some((seconds, started))
     }
 
-    /// A request goes, whether it has begun or not. Answers who begins now.
+    /// Removes a request, whether it is executing or queued. Returns the requests that can now start.
     pub fn finish(&mut self, ticket: Ticket, now_us: u64) -> Vec<Ticket> {
         self.advance(now_us);
         let now_us = self.now_us;
@@ -377,7 +379,8 @@ impl Dispatcher {
         self.levels[flow.level].start_request(slot.queue, slot.width, self.now_us);
     }
 
-    /// Begins as many as there is room for: first in levels that have least of their own.
+    /// Dispatches as many queued requests as there are seats for, starting with the levels that use the smallest
+    /// fraction of their nominal seats.
     fn dispatch_queued(&mut self) -> Vec<Ticket> {
         let mut started = Vec::new();
         while self.levels.iter().any(|level| level.waiting > 0) {
@@ -401,7 +404,7 @@ impl Dispatcher {
         started
     }
 
-    /// Of each schema and level that is in force, or has requests.
+    /// Returns the metrics of each schema and level pair that is active or still has requests.
     pub fn flows(&self) -> impl Iterator<Item = &FlowReport> {
         let flows = self.flows.iter();
         flows
@@ -409,7 +412,7 @@ impl Dispatcher {
             .map(|flow| &flow.report)
     }
 
-    /// Of each level in force.
+    /// Returns the seat limits of each active level.
     pub fn levels(&self) -> impl Iterator<Item = LevelReport> {
         let unclaimed = self.unclaimed().max(0) as u64;
         let levels = self.levels.iter().filter(|level| level.active);

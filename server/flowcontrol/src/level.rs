@@ -1,17 +1,18 @@
-//! One priority level: its seats, and the queues of its flows.
+//! A priority level: its seat limits and its fair queuing.
 
 use std::collections::VecDeque;
 
 use crate::shuffle_sharding::{MAX_HAND_SIZE, deal};
 
-/// Queues of one level that are really kept. With hands of six, two of a million flows have the same hand then; more
-/// would cost memory and time, and make no flow safer.
+/// Maximum number of queues allocated per level. With a hand size of six, about two in a million flows then share a
+/// hand. More queues would cost memory and time without improving isolation.
 const MAX_QUEUES: usize = 4096;
-/// Seats of one request at most, where the level says nothing else: Kubernetes' limit.
+/// Upper limit on the seats of one request, as in Kubernetes. A level may impose a lower one.
 const MAX_WIDTH: u64 = 10;
-/// A request counts for no less, in microseconds: were quick ones free, who sends enough of them would always be first.
+/// Minimum duration charged for a request, in microseconds. If fast requests were free, a flow that sends many of them
+/// would always be served first.
 const MIN_CHARGE_US: u64 = 50;
-/// Longest that clients are asked to stay away, in seconds.
+/// Maximum `Retry-After` value, in seconds.
 const MAX_RETRY_AFTER_SECONDS: u32 = 32;
 
 /// A PriorityLevelConfiguration.
@@ -25,44 +26,44 @@ pub struct LevelSpec {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Shares {
-    /// Of the sum of all levels' shares.
+    /// The level's nominal concurrency shares, relative to the sum over all levels.
     pub nominal: u64,
     pub lendable_percent: u64,
-    /// `None`: as much as there is.
+    /// Borrowing limit as a percentage of the nominal seats, or `None` for no limit.
     pub borrowing_percent: Option<u64>,
 }
 
-/// What becomes of requests for which there is no seat.
+/// How a level handles requests for which no seat is free.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LimitResponse {
-    /// There always is one.
+    /// Requests are never limited.
     Exempt,
     Reject,
     Queue {
         queues: usize,
         hand: usize,
-        /// Of each queue.
+        /// Maximum length of each queue.
         length: usize,
     },
 }
 
 #[derive(Debug, Default)]
 struct Queue {
-    /// Requests, as places of [`crate::Fairness`].
+    /// Queued requests, as slot indexes in [`crate::Dispatcher`].
     waiting: VecDeque<usize>,
     waiting_seats: u64,
-    /// Of those under way.
+    /// Seats occupied by this queue's executing requests.
     seats: u64,
-    /// The sum of their seats, each times its beginning.
+    /// Sum over the executing requests of seats multiplied by start time.
     since: u64,
-    /// Seats times microseconds of those that have gone, and what it was given when it came back from idleness.
+    /// Seat-microseconds used by finished requests, plus the catch-up charged when the queue became active again.
     finished_work: u64,
-    /// When it was last served, counted in requests of the level.
+    /// The level's dispatch count when this queue was last served.
     served: u64,
 }
 
 impl Queue {
-    /// What it has used until now: seats times microseconds.
+    /// Returns the seat-microseconds that the queue has used so far.
     fn used(&self, now_us: u64) -> u64 {
         self.finished_work + self.seats * now_us - self.since
     }
@@ -73,15 +74,15 @@ pub(crate) struct Level {
     pub spec: LevelSpec,
     pub active: bool,
     pub nominal: u64,
-    /// Never lent.
+    /// The seats that are never lent to other levels.
     pub lower: u64,
     pub upper: u64,
     pub seats: u64,
     pub waiting: usize,
     pub running: usize,
     queues: Vec<Queue>,
-    /// What the queue that was served last had used: who comes back has used no less, so that nobody saves up for a
-    /// flood.
+    /// The level's virtual time: the usage of the most recently served queue. A queue that becomes active starts from
+    /// at least this value, so that an idle flow cannot save up credit for a burst.
     virtual_time: u64,
     served: u64,
     pub retry_after: RetryAfter,
@@ -107,7 +108,7 @@ impl Level {
         level
     }
 
-    /// Requests that wait go on waiting where they are, also in queues that get no more.
+    /// Applies a new spec. Queued requests stay in their queues, even in queues beyond a reduced queue count.
     pub fn configure(&mut self, spec: LevelSpec) {
         self.spec = spec;
         self.active = true;
@@ -132,10 +133,10 @@ impl Level {
         }
     }
 
-    /// Its seats, where all levels together have `total` by `shares` shares.
+    /// Computes the level's seat limits, given the server's `total` seats and the sum of all levels' `shares`.
     pub fn allocate_seats(&mut self, total: u64, shares: u64) {
         if !self.active {
-            // What still waits here is let out, one by one.
+            // A removed level keeps one seat, so that its queued requests can drain.
             (self.nominal, self.lower, self.upper) = (0, 1, total.max(1));
             return;
         }
@@ -154,21 +155,21 @@ impl Level {
         self.upper = self.nominal + borrowed;
     }
 
-    /// Seats that no other level can have now.
+    /// Returns the seats that are currently unavailable to other levels.
     pub fn claimed(&self) -> u64 {
         if !self.active && self.is_idle() {
             return 0;
         }
         let seats = match self.spec.response {
-            // It needs none, and so takes none away from others.
+            // Exempt requests need no seats, so they never take more than the level's nominal seats from other levels.
             LimitResponse::Exempt => self.seats.min(self.nominal),
             LimitResponse::Reject | LimitResponse::Queue { .. } => self.seats,
         };
         seats.max(self.lower)
     }
 
-    /// Whether a request can begin. It does so on one free seat, however many it takes: it would wait for ever behind
-    /// narrow ones, or they behind an empty seat.
+    /// Returns true if a request can start. One free seat is enough regardless of its width. Otherwise a wide request
+    /// would starve behind narrow ones, or block them while a seat is idle.
     pub fn has_free_seat(&self, unclaimed: i64) -> bool {
         match self.spec.response {
             LimitResponse::Exempt => true,
@@ -178,7 +179,8 @@ impl Level {
         }
     }
 
-    /// How much of its own it has, for the order among levels: who has borrowed comes last.
+    /// Returns the occupied fraction of the level's nominal seats, for ordering levels. Levels that have borrowed sort
+    /// last.
     pub fn load(&self) -> u64 {
         match self.nominal {
             0 => u64::MAX,
@@ -186,7 +188,8 @@ impl Level {
         }
     }
 
-    /// Seats of one request at most, so that a hand full of wide ones fits into the level: Kubernetes' formula.
+    /// Returns the maximum seats per request, so that a full hand of wide requests fits in the level. The formula is
+    /// that of Kubernetes.
     pub fn max_width(&self) -> u64 {
         match self.spec.response {
             LimitResponse::Exempt | LimitResponse::Reject => MAX_WIDTH,
@@ -198,7 +201,7 @@ impl Level {
         }
     }
 
-    /// The best queue of a flow's hand: where least waits, and of these the one that has used least.
+    /// Returns the best queue in a flow's hand: the one with the fewest queued seats, and then the lowest usage.
     pub fn choose_queue(&mut self, flow: u64, now_us: u64) -> usize {
         let hand_size = match self.spec.response {
             LimitResponse::Queue { hand, .. } => hand,
@@ -232,7 +235,7 @@ impl Level {
         self.waiting += 1;
     }
 
-    /// Takes one out that will not begin.
+    /// Removes a queued request that will not be executed.
     pub fn remove_queued(&mut self, queue: usize, slot: usize, width: u64) {
         let queue = &mut self.queues[queue];
         if let Some(index) = queue.waiting.iter().position(|other| *other == slot) {
@@ -242,7 +245,7 @@ impl Level {
         }
     }
 
-    /// Takes out the one whose turn it is.
+    /// Dequeues the next request, from the queue with the lowest usage.
     pub fn dequeue(&mut self, now_us: u64, width: impl Fn(usize) -> u64) -> Option<usize> {
         let waiting = self.queues.iter_mut();
         let waiting = waiting.filter(|queue| !queue.waiting.is_empty());
@@ -274,8 +277,8 @@ impl Level {
     }
 }
 
-/// How long refused clients are asked to stay away: twice as long as before while many are refused, and less again
-/// when few are, as TCP does.
+/// Adaptive `Retry-After` for rejected requests. Like TCP congestion control, it doubles while many are rejected and
+/// decreases gradually when few are.
 #[derive(Debug)]
 pub(crate) struct RetryAfter {
     seconds: u32,
@@ -294,11 +297,11 @@ impl Default for RetryAfter {
 }
 
 impl RetryAfter {
-    /// Counts one; answers the seconds.
+    /// Records a rejection and returns the `Retry-After` value in seconds.
     pub fn record_rejection(&mut self, now_us: u64) -> u32 {
         let elapsed = now_us - self.since_us;
         if elapsed >= u64::from(self.seconds) * 1_000_000 {
-            // Long ago is as good as none.
+            // Ignore the count if its interval ended long ago.
             let recent = elapsed < 2 * u64::from(self.seconds) * 1_000_000;
             let count = if recent { self.count } else { 0 };
             if count >= 3 * self.seconds {

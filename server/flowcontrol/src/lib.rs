@@ -1,21 +1,22 @@
-//! Whose request a server works on next: Kubernetes' priority and fairness as a value without a clock.
+//! API Priority and Fairness (KEP-1040) as a pure state machine without a clock: decides which request a server
+//! executes next.
 //!
-//! **In:** the flow schemas and priority levels in force ([`Configuration`]), requests that come ([`Dispatcher::arrive`]) and
-//! go ([`Dispatcher::leave`]), and the time of each. **Out:** whether a request begins, waits or is refused, and who begins
-//! when another has gone.
+//! **Input:** the active FlowSchemas and priority levels ([`Configuration`]), and timestamped request arrivals
+//! ([`Dispatcher::arrive`]) and completions ([`Dispatcher::finish`]). **Output:** whether a request executes, is queued
+//! or is rejected, and which requests start when another finishes.
 //!
-//! A flow schema says which priority level a request belongs to, and which requests are one flow. A level has seats by its
-//! share of the server's; what it does not use others may borrow, but for what it never lends. Within a level a flow has a
-//! few queues of many, drawn by its name, so that a flow that fills its queues shares all of them with hardly any other.
+//! A FlowSchema assigns a request to a priority level and to a flow. Each level gets a share of the server's seats, and
+//! other levels may borrow its unused lendable seats. Within a level, shuffle sharding gives each flow a few of many
+//! queues, so a flow that fills its queues is unlikely to share all of them with any other flow.
 //!
-//! Kept here:
-//! - while anybody waits in a level, all the seats that it may have are taken;
-//! - the queue that has used least goes first, in seats and time, so that none waits for more than a turn of each other one
-//!   that has used no more;
-//! - a level below its share comes before one that has borrowed;
-//! - each seat comes back when its request goes, at whatever moment that is.
+//! Invariants:
+//! - While a level has queued requests, all seats that it may use are occupied.
+//! - The queue that has used the fewest seat-seconds is served first, so a queue waits for at most one request from
+//!   each other queue that has used no more.
+//! - A level below its nominal seats is served before one that has borrowed.
+//! - A request's seats are always released when it finishes, whenever that happens.
 //!
-//! Not here, on purpose: waiting, and the objects that the configuration comes from.
+//! Blocking queued requests and reading the configuration objects are deliberately left to the caller.
 
 #![forbid(unsafe_code)]
 

@@ -1,14 +1,14 @@
-//! What there is to tell of levels and flows, as Kubernetes' metrics name it.
+//! API Priority and Fairness metrics for levels and flows, with the names that Kubernetes uses.
 
-/// Upper bounds of the histograms of times, in microseconds.
+/// Bucket upper bounds for the duration histograms, in microseconds.
 pub const DURATION_BOUNDS: [u64; 13] = [
     0, 5_000, 20_000, 50_000, 100_000, 200_000, 500_000, 1_000_000, 2_000_000, 5_000_000,
     10_000_000, 15_000_000, 30_000_000,
 ];
-/// Upper bounds of the histogram of seats that requests take.
+/// Bucket upper bounds for the histogram of seats per request.
 pub const WIDTH_BOUNDS: [u64; 8] = [1, 2, 4, 8, 16, 32, 64, 100];
 
-/// How often values were up to a bound and above the one before.
+/// A histogram with non-cumulative bucket counts.
 #[derive(Clone, Debug, Default)]
 pub struct Histogram {
     pub counts: [u64; DURATION_BOUNDS.len()],
@@ -27,12 +27,12 @@ impl Histogram {
     }
 }
 
-/// Why a request did not begin.
+/// The reason that a request was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RejectReason {
     QueueFull,
     ConcurrencyLimit,
-    /// Its client, or the server's patience, came to an end first.
+    /// The client disconnected or the queue timeout expired before the request started.
     TimeOut,
 }
 
@@ -52,35 +52,35 @@ impl RejectReason {
     }
 }
 
-/// Of the requests that one schema sent to one level.
+/// Metrics for the requests that one FlowSchema assigned to one priority level.
 #[derive(Clone, Debug, Default)]
 pub struct FlowReport {
     pub schema: String,
     pub level: String,
     pub dispatched: u64,
-    /// By [`RejectReason::ALL`].
+    /// Rejection counts, in the order of [`RejectReason::ALL`].
     pub rejected: [u64; RejectReason::ALL.len()],
     pub waiting: u64,
     pub waiting_seats: u64,
     pub executing: u64,
     pub executing_seats: u64,
-    /// Of those that began.
+    /// Queue wait times of requests that were executed.
     pub waited: Histogram,
-    /// Of those that did not.
+    /// Queue wait times of requests that were never executed.
     pub waited_rejected: Histogram,
     pub executed: Histogram,
-    /// Watches, until they have begun.
+    /// Durations of watch requests until the watch was established.
     pub watch_setup: Histogram,
     pub widths: Histogram,
 }
 
-/// A level's seats.
+/// The seat limits of a priority level.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LevelReport {
     pub name: String,
     pub nominal: u64,
     pub lower: u64,
     pub upper: u64,
-    /// What it could have at this moment.
+    /// The level's current seat limit, including what it could borrow.
     pub current: u64,
 }

@@ -1,10 +1,10 @@
-//! Flow schemas: which requests each is for.
+//! FlowSchema matching rules.
 
-/// Stands for every name.
+/// The wildcard that matches every name.
 const WILDCARD: &str = "*";
 const SERVICE_ACCOUNT_PREFIX: &str = "system:serviceaccount:";
 
-/// A request as flow schemas see it.
+/// The attributes of a request that FlowSchemas match on.
 #[derive(Clone, Copy, Debug)]
 pub struct Request<'a> {
     pub user: &'a str,
@@ -18,12 +18,12 @@ pub enum Target<'a> {
     Resource {
         group: &'a str,
         resource: &'a str,
-        /// Empty for the object itself.
+        /// The subresource, or empty for the main resource.
         subresource: &'a str,
-        /// Empty at the cluster scope.
+        /// The namespace, or empty for a cluster-scoped request.
         namespace: &'a str,
     },
-    /// What is no resource, such as `/version`.
+    /// A non-resource URL, such as `/version`.
     Path(&'a str),
 }
 
@@ -41,24 +41,24 @@ impl Request<'_> {
 pub struct Schema {
     pub name: String,
     pub uid: String,
-    /// The name of its priority level.
+    /// The name of the schema's priority level.
     pub level: String,
-    /// The lowest that matches counts; of equal ones the first by name.
+    /// The matching schema with the lowest precedence wins. Ties are broken by name.
     pub precedence: i64,
     pub distinguisher: Distinguisher,
     pub rules: Vec<Rule>,
 }
 
-/// What tells the flows of one schema apart.
+/// How a schema divides its requests into flows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Distinguisher {
-    /// All of its requests are one flow.
+    /// All of the schema's requests form one flow.
     None,
     User,
     Namespace,
 }
 
-/// Any of the subjects with any of the requests.
+/// Matches a request if any subject matches, and any resource or non-resource rule matches.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rule {
     pub subjects: Vec<Subject>,
@@ -66,7 +66,7 @@ pub struct Rule {
     pub paths: Vec<PathRule>,
 }
 
-/// In each name `*` alone stands for all.
+/// The user, group or service account that a rule applies to. The name `*` matches all.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Subject {
     User(String),
@@ -74,23 +74,23 @@ pub enum Subject {
     ServiceAccount { namespace: String, name: String },
 }
 
-/// In each list `*` alone stands for all.
+/// A rule for resource requests. A list that contains only `*` matches everything.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ResourceRule {
     pub verbs: Vec<String>,
     pub groups: Vec<String>,
-    /// With their parts, as in `pods/log`.
+    /// Resource names, including any subresource, as in `pods/log`.
     pub resources: Vec<String>,
     pub namespaces: Vec<String>,
-    /// Also what has no namespace.
+    /// True if the rule also matches requests without a namespace.
     pub cluster_scope: bool,
 }
 
-/// In each list `*` alone stands for all.
+/// A rule for non-resource requests. A list that contains only `*` matches everything.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PathRule {
     pub verbs: Vec<String>,
-    /// Each with all that is below it.
+    /// URL paths. Each also matches every path below it.
     pub paths: Vec<String>,
 }
 
@@ -107,7 +107,7 @@ impl Schema {
         self.rules.iter().any(|rule| rule.matches(request))
     }
 
-    /// What the request's flow is called within this schema.
+    /// Returns the request's flow distinguisher within this schema.
     pub(crate) fn flow<'a>(&self, request: &'a Request<'a>) -> &'a str {
         match self.distinguisher {
             Distinguisher::None => "",

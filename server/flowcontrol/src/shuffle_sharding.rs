@@ -1,9 +1,11 @@
-//! Shuffle sharding: each flow has a few queues of many, always the same.
+//! Shuffle sharding: deterministically assigns each flow a small subset (its hand) of a level's queues.
 
-/// More than any valid configuration has: the hands that there are must fit into 60 bits.
+/// Upper bound on the hand size. No valid configuration reaches it, because the number of possible hands must fit in 60
+/// bits.
 pub(crate) const MAX_HAND_SIZE: usize = 20;
 
-/// A flow's number, of which every bit depends on every byte of both names (FNV-1a, and splitmix64's last steps).
+/// Hashes a schema name and a flow distinguisher with FNV-1a and the SplitMix64 finalizer, so that every bit depends on
+/// every input byte.
 pub(crate) fn flow_hash(schema: &str, flow: &str) -> u64 {
     let bytes = schema.bytes().chain([0]).chain(flow.bytes());
     let mut number = bytes.fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
@@ -14,7 +16,7 @@ pub(crate) fn flow_hash(schema: &str, flow: &str) -> u64 {
     number ^ (number >> 31)
 }
 
-/// Draws different cards from a deck, as the number says; answers how many there are.
+/// Deals distinct queue indexes from `0..deck` into `hand`, determined by the flow hash. Returns how many were dealt.
 pub(crate) fn deal(
     mut number: u64,
     deck: usize,
@@ -24,7 +26,7 @@ pub(crate) fn deal(
     let hand_size = hand_size.min(deck).min(MAX_HAND_SIZE);
     for count in 0..hand_size {
         let remaining = (deck - count) as u64;
-        // Which one of those that are left, the drawn ones being sorted.
+        // Pick among the remaining cards, and skip over those already dealt, which are kept sorted.
         let mut card = (number % remaining) as usize;
         number /= remaining;
         let mut position = 0;
@@ -53,7 +55,7 @@ mod tests {
             assert!(hand.is_sorted_by(|one, other| one < other), "{hand:?}");
             hand.iter().for_each(|card| seen[*card] += 1);
         }
-        // 250 each on average.
+        // Each card is expected 250 times.
         assert!(
             seen.iter().all(|count| (150..350).contains(count)),
             "{seen:?}"

@@ -1,4 +1,4 @@
-//! Access logs as MeshConfig and Telemetries ask for them.
+//! Generates Envoy access log configuration from MeshConfig and Telemetry resources.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use accesslog::comparison_filter::Op;
 use core::substitution_format_string::Format;
 use extensions::access_loggers::file::v3 as file;
 
-/// Istio's format where none is written.
+/// Istio's default text format for access logs.
 pub const TEXT_FORMAT: &str = "[%START_TIME%] \"%REQ(:METHOD)% %REQ(X-ENVOY-ORIGINAL-PATH?:PATH)% %PROTOCOL%\" \
 %RESPONSE_CODE% %RESPONSE_FLAGS% %RESPONSE_CODE_DETAILS% %CONNECTION_TERMINATION_DETAILS% \
 \"%UPSTREAM_TRANSPORT_FAILURE_REASON%\" %BYTES_RECEIVED% %BYTES_SENT% %DURATION% \
@@ -22,7 +22,7 @@ pub const TEXT_FORMAT: &str = "[%START_TIME%] \"%REQ(:METHOD)% %REQ(X-ENVOY-ORIG
 \"%REQ(:AUTHORITY)%\" \"%UPSTREAM_HOST%\" %UPSTREAM_CLUSTER_RAW% %UPSTREAM_LOCAL_ADDRESS% \
 %DOWNSTREAM_LOCAL_ADDRESS% %DOWNSTREAM_REMOTE_ADDRESS% %REQUESTED_SERVER_NAME% %ROUTE_NAME%\n";
 
-/// The same as fields.
+/// Istio's default JSON format for access logs.
 const JSON_FIELDS: [(&str, &str); 24] = [
     ("start_time", "%START_TIME%"),
     ("route_name", "%ROUTE_NAME%"),
@@ -59,7 +59,7 @@ const JSON_FIELDS: [(&str, &str); 24] = [
     ),
 ];
 
-/// The log that `accessLogFile` asks for, or none.
+/// Returns the access log configured by `meshConfig.accessLogFile`, if any.
 pub fn access_logs(mesh: &MeshConfig) -> Vec<accesslog::AccessLog> {
     match mesh.access_log_file.as_str() {
         "" => Vec::new(),
@@ -67,7 +67,7 @@ pub fn access_logs(mesh: &MeshConfig) -> Vec<accesslog::AccessLog> {
     }
 }
 
-/// The log of a provider, if it is one of logs.
+/// Returns the access log of the named extension provider, or `None` if it is not an access log provider.
 pub fn for_provider(mesh: &MeshConfig, name: &str) -> Option<accesslog::AccessLog> {
     let Some(provider) = mesh.provider(name) else {
         return (name == BUILT_IN_ACCESS_LOG)
@@ -140,7 +140,7 @@ fn to_file(path: &str, format: Format) -> accesslog::AccessLog {
     }
 }
 
-/// The filter of a Telemetry's expression.
+/// Converts a Telemetry filter expression to an Envoy access log filter.
 pub fn filter(text: &str) -> Option<accesslog::AccessLogFilter> {
     let alternatives = expression::log_filter(text).ok()?;
     Some(any(alternatives
@@ -170,7 +170,7 @@ fn all(mut filters: Vec<accesslog::AccessLogFilter>) -> accesslog::AccessLogFilt
 }
 
 pub fn status(op: Op, code: u32) -> accesslog::AccessLogFilter {
-    // Envoy wants a key, by which nobody sets anything.
+    // Envoy requires a runtime key. This one is never set.
     let value = Some(core::RuntimeUInt32 {
         default_value: code,
         runtime_key: "unset".to_owned(),

@@ -1,17 +1,18 @@
-//! An application that its own proxy cannot reach: it is ending, or has crashed. Its proxy still takes connections, so
-//! clients do not see their connecting fail; the answer that it gives in the application's place is marked, and clients
-//! that try again where connecting fails do so here too. Nothing of the request was seen by anybody, so that is as safe.
+//! Retries for an application that its own sidecar cannot reach because it is shutting down or has crashed. The sidecar
+//! still accepts connections, so clients see no connect failure. The sidecar therefore marks its local reply with a
+//! header, and clients that retry on `connect-failure` also retry on that header. This is equally safe, because the
+//! application never received the request.
 
 use crate::proto::{accesslog, core, hcm, route};
 
-/// The header of such an answer.
+/// The response header that marks an unreachable application.
 const HEADER: &str = "x-trireme-unreached";
-/// Envoy's flag for a connection that could not be made.
+/// Envoy's response flag for an upstream connection failure.
 const CONNECTION_FAILURE: &str = "UF";
 const CONNECT_FAILURE: &str = "connect-failure";
 const RETRIABLE_HEADERS: &str = "retriable-headers";
 
-/// Marks the answers of a connection manager that stands before an application.
+/// Returns the local reply configuration that adds the marker header on an inbound connection manager.
 pub fn local_reply_config() -> hcm::LocalReplyConfig {
     use accesslog::access_log_filter::FilterSpecifier;
     let failed = accesslog::ResponseFlagFilter {
@@ -38,7 +39,7 @@ pub fn local_reply_config() -> hcm::LocalReplyConfig {
     }
 }
 
-/// Lets a policy that retries failures to connect retry marked answers.
+/// Extends a policy that retries on `connect-failure` to also retry marked responses.
 pub fn add_retry_condition(policy: &mut route::RetryPolicy) {
     use route::header_matcher::HeaderMatchSpecifier;
     let mut conditions = policy.retry_on.split(',').map(str::trim);
@@ -53,7 +54,7 @@ pub fn add_retry_condition(policy: &mut route::RetryPolicy) {
     });
 }
 
-/// The conditions of a policy as its author knows them.
+/// Returns a policy's retry conditions as the user configured them, without the added one.
 pub fn user_conditions(policy: &route::RetryPolicy) -> &str {
     let all = policy.retry_on.as_str();
     all.strip_suffix(RETRIABLE_HEADERS)

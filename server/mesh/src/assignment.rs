@@ -1,4 +1,5 @@
-//! The endpoints of a cluster as they go over the wire: by place, with shares or an order of preference.
+//! Generates `ClusterLoadAssignment` resources (EDS): groups endpoints by locality and applies locality weights or
+//! failover priorities.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +11,7 @@ use crate::locality::Locality;
 use crate::mesh_config::MeshConfig;
 use crate::proto::{address, core, endpoint as pb, uint};
 
-/// Who asks, as far as the answer depends on it.
+/// The properties of the requesting proxy that affect its load assignment.
 #[derive(Debug, Clone, Copy)]
 pub struct Client<'a> {
     pub locality: &'a Locality,
@@ -18,7 +19,7 @@ pub struct Client<'a> {
     pub node: &'a str,
 }
 
-/// Endpoints of one place that are preferred alike.
+/// Endpoints that have the same locality and priority.
 struct Group {
     locality: Locality,
     priority: u32,
@@ -26,7 +27,8 @@ struct Group {
     endpoints: Vec<pb::LbEndpoint>,
 }
 
-/// The setting that holds for a policy: the rule's, else the mesh's; `None` where it is turned off.
+/// Returns the effective locality load balancing setting: the DestinationRule's, or else the mesh-wide one. Returns
+/// `None` if it is disabled.
 pub fn locality_setting(mesh: &MeshConfig, policy: &TrafficPolicy) -> Option<LocalityLbSetting> {
     let own = policy.load_balancer.as_ref();
     let setting = own
@@ -37,13 +39,13 @@ pub fn locality_setting(mesh: &MeshConfig, policy: &TrafficPolicy) -> Option<Loc
     (setting.enabled != Some(false)).then_some(setting)
 }
 
-/// Whether two clients in different places may get different assignments.
+/// Returns true if clients in different localities may get different assignments.
 pub fn depends_on_locality(mesh: &MeshConfig, policy: &TrafficPolicy) -> bool {
     locality_setting(mesh, policy)
         .is_some_and(|it| !it.distribute.is_empty() || policy.outlier_detection.is_some())
 }
 
-/// The load assignment of a cluster.
+/// Builds the load assignment of a cluster.
 pub fn assignment(
     cluster: &str,
     endpoints: &[Endpoint],
@@ -58,8 +60,8 @@ pub fn assignment(
     }
 }
 
-/// The endpoints by place. Failover needs ejection to have something to fail over from, so without outlier detection
-/// there is one priority.
+/// Groups endpoints by locality. Failover depends on host ejection, so without outlier detection all endpoints have the
+/// same priority.
 pub fn localities(
     endpoints: &[Endpoint],
     mesh: &MeshConfig,
@@ -81,7 +83,7 @@ pub fn localities(
     groups
         .into_iter()
         .map(|group| pb::LocalityLbEndpoints {
-            // Also where it is unknown: gRPC refuses endpoints without one.
+            // Set the locality even if it is unknown, because gRPC rejects endpoints without one.
             locality: Some(core::Locality {
                 region: group.locality.region,
                 zone: group.locality.zone,
@@ -129,7 +131,7 @@ fn lb_endpoint(endpoint: &Endpoint) -> pb::LbEndpoint {
     }
 }
 
-/// Envoy wants priorities without gaps.
+/// Renumbers priorities so that they are contiguous, as Envoy requires.
 fn compact_priorities(groups: &mut [Group]) {
     let mut priorities: Vec<u32> = groups.iter().map(|group| group.priority).collect();
     priorities.sort_unstable();
@@ -140,13 +142,13 @@ fn compact_priorities(groups: &mut [Group]) {
     }
 }
 
-/// The shares that a client's place prescribes; places without one get nothing.
+/// Applies the `distribute` weights for the client's locality. Localities without a weight receive no traffic.
 fn distributed(groups: Vec<Group>, setting: &LocalityLbSetting, client: &Locality) -> Vec<Group> {
     let mut rules = setting.distribute.iter();
     let Some(rule) = rules.find(|rule| client.matches(&rule.from)) else {
         return groups;
     };
-    // The most specific pattern of a place is its own: `eu/a/*` before `eu/*`.
+    // Each locality uses its most specific matching pattern: `eu/a/*` before `eu/*`.
     let mut patterns: Vec<(&String, &u32)> = rule.to.iter().collect();
     patterns.sort_by_key(|(pattern, _)| std::cmp::Reverse(depth(pattern)));
     let mut groups: Vec<Option<Group>> = groups.into_iter().map(Some).collect();
@@ -175,7 +177,7 @@ fn depth(pattern: &str) -> usize {
     pattern.split('/').filter(|part| *part != "*").count()
 }
 
-/// How far down an endpoint stands in a client's preference: 0 is first.
+/// Returns an endpoint's failover priority for a client. 0 is the highest.
 fn failover_priority(endpoint: &Endpoint, setting: &LocalityLbSetting, client: Client<'_>) -> u32 {
     if !setting.failover_priority.is_empty() {
         let total = setting.failover_priority.len();
@@ -204,7 +206,8 @@ fn failover_priority(endpoint: &Endpoint, setting: &LocalityLbSetting, client: C
     }
 }
 
-/// Whether client and endpoint have the same value of a label, or the endpoint the one that is asked for.
+/// Returns true if the endpoint matches a `failoverPriority` entry: it has the specified label value or, if the entry
+/// has none, the same value as the client.
 fn matches_priority_label(entry: &str, endpoint: &Endpoint, client: Client<'_>) -> bool {
     let (name, wanted) = match entry.split_once('=') {
         Some((name, value)) => (name, Some(value.to_owned())),

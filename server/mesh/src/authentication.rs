@@ -1,6 +1,8 @@
-//! Whose tokens a workload believes: RequestAuthentications, and the origins of a Policy, as one filter.
+//! JWT authentication: generates one `jwt_authn` filter from a workload's RequestAuthentications and the origins of a
+//! legacy Policy.
 //!
-//! A bad token is refused. None is needed but where a Policy asks for one, and there the issuers of both will do.
+//! An invalid token is rejected. A token is required only if a Policy demands one, and then issuers from both resource
+//! kinds are accepted.
 
 pub mod origins;
 
@@ -16,16 +18,16 @@ use extensions::filters::http::jwt_authn::v3 as jwt;
 use jwt::jwt_requirement::RequiresType;
 use origins::WorkloadPort;
 
-/// Claims that are always taken for lists with spaces.
+/// Claims that are always parsed as space-delimited lists.
 const SPACE_DELIMITED_CLAIMS: [&str; 2] = ["scope", "permission"];
 
-/// Whether some requests to the port need a token.
+/// Returns true if some requests to the port require a JWT.
 pub fn is_required(view: &View, workload: &Workload, port: u32) -> bool {
     let policy = WorkloadPort::of(view, workload, port).policy(view);
     policy.is_some_and(|it| !it.spec.origins.is_empty() && !it.spec.origin_is_optional)
 }
 
-/// Gives refusals the words that they had in Istio 1.4.
+/// Returns a local reply mapper that gives 401 responses the body used by Istio 1.4.
 pub fn legacy_error_body() -> hcm::ResponseMapper {
     hcm::ResponseMapper {
         filter: Some(access_log::status(
@@ -37,7 +39,7 @@ pub fn legacy_error_body() -> hcm::ResponseMapper {
     }
 }
 
-/// `None` where nothing speaks of tokens.
+/// Builds the `jwt_authn` filter for a port, or returns `None` if no JWT rules apply.
 pub fn filter(view: &View, workload: &Workload, port: u32) -> Option<hcm::HttpFilter> {
     let policy = WorkloadPort::of(view, workload, port).policy(view);
     let origins = policy.map_or(&[][..], |it| &it.spec.origins);
@@ -79,7 +81,7 @@ pub fn filter(view: &View, workload: &Workload, port: u32) -> Option<hcm::HttpFi
         filter.rules.push(jwt::RequirementRule {
             r#match: Some(route::RouteMatch {
                 headers,
-                // Also `OPTIONS *`.
+                // The empty prefix also matches `OPTIONS *`.
                 path_specifier: Some(route::route_match::PathSpecifier::Prefix(String::new())),
                 ..match_any()
             }),
@@ -114,7 +116,7 @@ fn any(mut requirements: Vec<jwt::JwtRequirement>) -> jwt::JwtRequirement {
     }
 }
 
-/// One issuer finds a good token, or none finds a bad one.
+/// Builds a requirement that passes if one issuer validates a token or if no issuer finds an invalid one.
 fn valid_or_missing(issuers: std::ops::Range<usize>) -> jwt::JwtRequirement {
     let missing = || requires(RequiresType::AllowMissing(protobuf::Empty {}));
     let each = issuers
@@ -161,7 +163,7 @@ fn provider(view: &View, workload: &Workload, rule: &JwtRule) -> jwt::JwtProvide
         normalize_payload_in_metadata: Some(NormalizePayload {
             space_delimited_claims,
         }),
-        // A gateway's routes may go by claims.
+        // Gateway routes may match on JWT claims, so the route must be recomputed.
         clear_route_cache: workload.role == Role::Router,
         ..jwt::JwtProvider::default()
     }

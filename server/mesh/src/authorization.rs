@@ -1,8 +1,8 @@
-//! Who may speak with a workload: AuthorizationPolicies and ServiceRoles as Envoy's RBAC.
+//! Authorization: translates AuthorizationPolicies and legacy ServiceRoles into Envoy RBAC filters.
 //!
-//! First providers are asked, then tokens are checked. Whoever a policy denies is refused; then, where any policy allows somebody,
-//! everybody else is. What only requests have says nothing of other connections: nobody is allowed by such a rule there, and
-//! whoever it denies is denied by the rest of it. So a mistake closes, and never opens.
+//! Filters run in this order: `CUSTOM` providers, JWT validation, `DENY`, `ALLOW`. If any `ALLOW` policy applies,
+//! requests that match none are denied. On TCP connections, an `ALLOW` rule with HTTP-only fields never matches, and a
+//! `DENY` rule matches on its remaining fields. A misconfiguration therefore fails closed.
 
 mod custom;
 pub mod roles;
@@ -28,10 +28,10 @@ use rule::PolicyBuilder;
 
 const HTTP_FILTER: &str = "envoy.filters.http.rbac";
 const NETWORK_FILTER: &str = "envoy.filters.network.rbac";
-/// On a policy that is only to be counted.
+/// Annotation that puts a policy in dry-run mode, in which matches are counted but not enforced.
 const DRY_RUN: &str = "istio.io/dry-run";
 
-/// In the order in which they are asked, each with the name under which dry runs are counted.
+/// Policy actions in evaluation order, each with the stat prefix for its dry-run results.
 const ACTIONS: [(AuthorizationAction, Action, &str); 3] = [
     (
         AuthorizationAction::Audit,
@@ -50,10 +50,10 @@ const ACTIONS: [(AuthorizationAction, Action, &str); 3] = [
     ),
 ];
 
-/// Envoy's policies, by name.
+/// Envoy RBAC policies, keyed by name.
 type Policies = BTreeMap<String, rbac::Policy>;
 
-/// One filter: what is in force, and what is only noted.
+/// The rules of one RBAC filter: enforced rules and shadow (dry-run) rules.
 pub struct Rules {
     action: Action,
     enforced: Option<Policies>,
@@ -71,7 +71,7 @@ impl Rules {
         }
     }
 
-    /// Refuses everybody; the log says `why`.
+    /// Returns rules that deny all traffic. `reason` is the policy name that appears in the log.
     pub fn deny_all(reason: &str) -> Rules {
         Rules::denying([(reason.to_owned(), match_all())].into())
     }
@@ -108,7 +108,8 @@ impl Rules {
     }
 }
 
-/// For requests to a port of the workload; 0 stands for those that nobody speaks of.
+/// Returns the authentication and authorization HTTP filters for a workload port. Port 0 stands for all undeclared
+/// ports.
 pub fn http_filters(view: &View, workload: &Workload, port: u32) -> Vec<hcm::HttpFilter> {
     let mut filters = Vec::new();
     for name in providers(view, workload) {
@@ -125,15 +126,16 @@ pub fn http_filters(view: &View, workload: &Workload, port: u32) -> Vec<hcm::Htt
     filters
 }
 
-/// Where bytes are passed on.
+/// The inbound port of a TCP filter chain.
 #[derive(Clone, Copy, Default)]
 pub struct TcpPort {
     pub port: u32,
-    /// Requests are taken here, too. Who is slow or odd enough not to be seen as one must not pass by that.
+    /// True if the port also serves HTTP through protocol detection. A client that evades detection, by being slow or
+    /// malformed, must not bypass HTTP-only policies.
     pub detects_http: bool,
 }
 
-/// A filter that passes bytes on, behind those that say whose.
+/// Returns the network authorization filters for a TCP filter chain, followed by the terminal filter `last`.
 pub fn network_filters(
     view: &View,
     workload: &Workload,
@@ -161,7 +163,7 @@ pub fn network_filters(
     filters
 }
 
-/// Whether somebody is named who has to show who he is.
+/// Returns true if the policy matches on peer identity, which requires mTLS.
 pub fn needs_identities(spec: &AuthorizationPolicySpec) -> bool {
     let named = |source: &AuthorizationSource| {
         let lists = [
@@ -187,7 +189,8 @@ fn is_dry_run(policy: &AuthorizationPolicy) -> bool {
     annotations.is_some_and(|all| all.get(DRY_RUN).is_some_and(|value| value == "true"))
 }
 
-/// The policies of a workload with one action: those in force, or those that are tried.
+/// Returns a workload's policies with the given action: the dry-run ones if `dry_run` is true, otherwise the enforced
+/// ones.
 pub fn policies<'a>(
     view: &'a View,
     workload: &Workload,
@@ -199,7 +202,7 @@ pub fn policies<'a>(
     all
 }
 
-/// Envoy's policies for the rules of one of ours.
+/// Translates the rules of an AuthorizationPolicy into Envoy RBAC policies.
 pub fn rbac_policies(view: &View, policy: &AuthorizationPolicy, http: bool) -> Policies {
     let (namespace, name) = (policy.namespace(), policy.name());
     let builder = PolicyBuilder {
@@ -221,7 +224,7 @@ pub fn rbac_policies(view: &View, policy: &AuthorizationPolicy, http: bool) -> P
     translated.collect()
 }
 
-/// The object and the number of the rule that one of Envoy's policies is named after, in any text with that name.
+/// Extracts the source object and rule index from any string that contains an Envoy RBAC policy name.
 pub fn origin(text: &str) -> Option<(String, &str)> {
     let (_, rest) = text.split_once("ns[")?;
     let parts: Vec<&str> = rest.split(['[', ']']).collect();
@@ -245,7 +248,8 @@ fn providers<'a>(view: &'a View, workload: &Workload) -> BTreeSet<&'a str> {
     custom_policies.into_iter().map(provider).collect()
 }
 
-/// Notes whom a provider is to be asked about; where it cannot be, those are refused.
+/// Builds shadow rules that mark the traffic to check with an `ext_authz` provider. If the provider is unavailable, the
+/// rules deny that traffic instead.
 fn provider_rules(
     view: &View,
     workload: &Workload,
@@ -278,7 +282,7 @@ fn rules(view: &View, workload: &Workload, port: u32, http: bool) -> Vec<Rules> 
                 _ => None,
             };
             for policy in policies(view, workload, ours, dry_run) {
-                // Where somebody is allowed and by no rule, nobody is.
+                // An `ALLOW` policy without rules denies everything, so create the map even if it stays empty.
                 all.get_or_insert_default()
                     .extend(rbac_policies(view, policy, http));
             }

@@ -1,11 +1,12 @@
-//! What routes and policies ask of a token: its claims, as the filter that checked it has left them in the request's metadata.
+//! Matchers on JWT claims for routes and policies. The `jwt_authn` filter stores the claims in the request's dynamic
+//! metadata.
 
 use crate::proto::matcher;
 
 use matcher::metadata_matcher::{PathSegment, path_segment::Segment};
 use matcher::value_matcher::MatchPattern;
 
-/// The filter, and its key for the claims.
+/// Name of the JWT filter, which is also its dynamic metadata namespace.
 pub const FILTER: &str = "envoy.filters.http.jwt_authn";
 pub const PAYLOAD: &str = "payload";
 
@@ -15,7 +16,7 @@ fn value(pattern: MatchPattern) -> matcher::ValueMatcher {
     }
 }
 
-/// Anything that a filter has noted.
+/// Builds a matcher on a filter's dynamic metadata.
 pub fn metadata_matcher(
     filter: &str,
     path: &[&str],
@@ -32,7 +33,7 @@ pub fn metadata_matcher(
     }
 }
 
-/// That a claim is such a text, or a list with one.
+/// Builds a matcher for a claim that is a matching string or a list that contains one.
 pub fn claim(path: &[&str], wanted: matcher::StringMatcher) -> matcher::MetadataMatcher {
     let text = value(MatchPattern::StringMatch(wanted));
     let among = matcher::list_matcher::MatchPattern::OneOf(Box::new(text.clone()));

@@ -1,4 +1,4 @@
-//! Clusters: where requests and connections can be sent, and how each destination is to be treated.
+//! Generates Envoy clusters (CDS): upstream destinations and their traffic policies.
 
 mod inbound;
 mod outbound;
@@ -15,28 +15,28 @@ use crate::{ObjectKey, reference};
 pub use inbound::inbound;
 pub use outbound::{depends_on_locality, outbound, targets};
 
-/// Traffic to what nobody knows goes to the address that the client chose.
+/// Cluster that forwards traffic for unknown destinations to its original destination address.
 pub const PASSTHROUGH: &str = "PassthroughCluster";
-/// Has no endpoints: what is sent there is refused.
+/// Cluster without endpoints, which rejects all traffic.
 pub const BLACK_HOLE: &str = "BlackHoleCluster";
-/// The application, on whatever port the client chose.
+/// Cluster that forwards inbound traffic to the application on its original destination port.
 pub const INBOUND_PASSTHROUGH: &str = "InboundPassthroughCluster";
-/// From where a sidecar connects to its own application.
+/// Source address of a sidecar's connections to its own application.
 const INBOUND_SOURCE: &str = "127.0.0.6";
 const INBOUND_SOURCE_IPV6: &str = "::6";
 const HTTP_OPTIONS: &str = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions";
 
-/// `outbound|PORT|SUBSET|HOST`
+/// Returns an outbound cluster name: `outbound|PORT|SUBSET|HOST`.
 pub fn name(port: u32, subset: &str, host: &str) -> String {
     format!("outbound|{port}|{subset}|{host}")
 }
 
-/// `inbound|PORT||`
+/// Returns an inbound cluster name: `inbound|PORT||`.
 pub fn inbound_name(port: u32) -> String {
     format!("inbound|{port}||")
 }
 
-/// Port, subset and host in a name.
+/// Parses an outbound cluster name into its port, subset and host.
 pub fn parse_name(name: &str) -> Option<(u32, &str, &str)> {
     let mut parts = name.split('|');
     if parts.next()? != "outbound" {
@@ -46,7 +46,7 @@ pub fn parse_name(name: &str) -> Option<(u32, &str, &str)> {
     parts.next().is_none().then_some(parsed)
 }
 
-/// A cluster under construction, with the HTTP options that become an extension of it at the end.
+/// A cluster under construction. `finish` packs the HTTP options into its protocol options extension.
 pub(crate) struct ClusterBuilder {
     pub cluster: pb::Cluster,
     pub http: Option<upstream::HttpProtocolOptions>,
@@ -80,7 +80,7 @@ impl ClusterBuilder {
     fn finish(mut self) -> pb::Cluster {
         if let Some(mut http) = self.http {
             use upstream::http_protocol_options as options;
-            // Envoy wants one to be chosen; HTTP/1.1 is what a cluster without options speaks.
+            // Envoy requires a protocol. Use HTTP/1.1, the default for a cluster without options.
             http.upstream_protocol_options.get_or_insert_with(|| {
                 options::UpstreamProtocolOptions::ExplicitHttpConfig(options::ExplicitHttpConfig {
                     protocol_config: Some(
@@ -97,7 +97,7 @@ impl ClusterBuilder {
         self.cluster
     }
 
-    /// Speaks HTTP/2 from the first byte.
+    /// Uses HTTP/2 with prior knowledge for upstream connections.
     fn use_http2(&mut self) {
         use upstream::http_protocol_options as options;
         let http = self.http.get_or_insert_default();
@@ -112,7 +112,7 @@ impl ClusterBuilder {
         );
     }
 
-    /// Speaks what the client speaks.
+    /// Uses the same HTTP version upstream as the downstream client does.
     fn use_downstream_protocol(&mut self) {
         use upstream::http_protocol_options as options;
         let http = self.http.get_or_insert_default();
@@ -155,7 +155,7 @@ impl ClusterBuilder {
     }
 }
 
-/// How metadata names the object that a service comes from; Kubernetes' Services are not named, as in Istio.
+/// Returns the metadata reference to a service's ServiceEntry. As in Istio, Kubernetes Services get no reference.
 pub(crate) fn service_reference(service: &Service) -> Option<String> {
     (service.origin == Origin::ServiceEntry).then(|| {
         reference(

@@ -1,5 +1,6 @@
-//! What is wrong with objects that were admitted: they refer to nothing, contradict each other, can have no effect, or
-//! have less than they ask for. Codes are those of Istio's analysis messages, the words our own.
+//! Configuration analysis, reported as status conditions. Finds admitted objects that have unresolved references,
+//! conflict with each other, or have no or only partial effect. The codes are those of Istio's analysis messages; the
+//! message texts are Trireme's.
 
 mod addresses;
 mod gateways;
@@ -23,18 +24,18 @@ pub use ownership::warnings;
 pub(crate) use policies::policy_kind;
 pub use status::{CONTROLLER, StatusUpdate, pending_updates, plan};
 
-/// What a finding is about; each is a type of condition.
+/// The category of a finding. Each category maps to one condition type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Concern {
-    /// Something that it names is not there.
+    /// The object refers to something that does not exist.
     Unresolved,
-    /// Another object claims the same.
+    /// The object conflicts with another object.
     Conflict,
-    /// It, or a part of it, comes after something that takes everything.
+    /// All or part of the object is unreachable because an earlier rule matches everything.
     Shadowed,
-    /// It has less effect than it asks for.
+    /// The object takes only partial effect.
     Limited,
-    /// Proxies cannot take a part of it.
+    /// Proxies reject part of the object.
     Refused,
 }
 
@@ -47,7 +48,7 @@ impl Concern {
         Concern::Refused,
     ];
 
-    /// Type of the condition, and its status while there is a finding.
+    /// Returns the condition type, and the condition status while a finding exists.
     pub fn condition(self) -> (&'static str, &'static str) {
         match self {
             Concern::Unresolved => ("ResolvedRefs", "False"),
@@ -59,16 +60,16 @@ impl Concern {
     }
 }
 
-/// One thing that is wrong with one object.
+/// One problem with one object.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Finding {
-    /// `VirtualService`, ...
+    /// The object's kind, such as `VirtualService`.
     pub kind: &'static str,
     pub key: ObjectKey,
     pub concern: Concern,
-    /// Of Istio's analysis messages, where it has one for this.
+    /// The Istio analysis message code, or empty if there is none.
     pub code: &'static str,
-    /// In one word.
+    /// The condition reason, in CamelCase.
     pub reason: &'static str,
     pub message: String,
 }
@@ -83,7 +84,7 @@ impl fmt::Display for Finding {
     }
 }
 
-/// Where findings about one object are gathered.
+/// Collects the findings for one object.
 struct Findings<'a> {
     kind: &'static str,
     key: &'a ObjectKey,
@@ -117,7 +118,7 @@ impl<'a> Findings<'a> {
         self.add(Concern::Refused, "", "RefusedByProxies", message);
     }
 
-    /// Something that the object names and that is not there.
+    /// Records a reference to something that does not exist.
     fn missing(&mut self, what: &str, name: &str) {
         self.add(
             Concern::Unresolved,
@@ -128,7 +129,7 @@ impl<'a> Findings<'a> {
     }
 }
 
-/// Every finding about every object, by kind, object and concern.
+/// Returns all findings, sorted by kind, object and concern.
 pub fn findings(mesh: &Mesh) -> Vec<Finding> {
     let mut found = routing::findings(mesh);
     found.extend(rules::findings(mesh));
@@ -140,7 +141,7 @@ pub fn findings(mesh: &Mesh) -> Vec<Finding> {
     found
 }
 
-/// The findings of each object that has some.
+/// Returns all findings, grouped by object.
 pub fn by_object(mesh: &Mesh) -> BTreeMap<(&'static str, ObjectKey), Vec<Finding>> {
     let mut by_object: BTreeMap<(&'static str, ObjectKey), Vec<Finding>> = BTreeMap::new();
     for finding in findings(mesh) {
@@ -150,13 +151,13 @@ pub fn by_object(mesh: &Mesh) -> BTreeMap<(&'static str, ObjectKey), Vec<Finding
     by_object
 }
 
-/// The service of a host as an object of a namespace means it, a wildcard's if there is no other.
+/// Resolves a host from the given namespace, falling back to a wildcard service if there is no exact match.
 fn service<'a>(mesh: &'a Mesh, host: &str, namespace: &str) -> Option<&'a Service> {
     let registry = &mesh.view().registry;
     if let Some(exact) = registry.visible(host, namespace) {
         return Some(exact);
     }
-    // Wildcards sort before every letter.
+    // `*` sorts before all letters and digits, so wildcard hosts come first.
     let wildcards = registry.all().take_while(|(name, _)| name.as_str() < "+");
     let mut wildcards = wildcards.filter(|(name, _)| host::covers(name, host));
     wildcards.find_map(|(name, _)| registry.visible(name, namespace).map(|it| it.as_ref()))

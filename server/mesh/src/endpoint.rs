@@ -1,4 +1,4 @@
-//! Where a service's connections can go.
+//! Resolves the endpoints of a service from EndpointSlices, ServiceEntries and WorkloadEntries.
 
 use std::collections::BTreeMap;
 
@@ -11,10 +11,10 @@ use crate::service::{Origin, Port, Resolution, Service, TargetPort};
 use crate::view::{Pod, View, canonical, selects};
 use crate::workload::CLUSTER_ID;
 
-/// One address of a service's port.
+/// One endpoint of a service port.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Endpoint {
-    /// An IP address, or a name where DNS resolves.
+    /// An IP address, or a hostname if the service uses DNS resolution.
     pub address: String,
     pub port: u32,
     pub labels: BTreeMap<String, String>,
@@ -22,7 +22,7 @@ pub struct Endpoint {
     pub weight: u32,
     pub workload: metadata::Workload,
     pub node: String,
-    /// Who it is, where it takes mutual TLS.
+    /// The endpoint's SPIFFE identity, if it accepts mTLS.
     pub identity: Option<String>,
 }
 
@@ -31,7 +31,8 @@ fn identity_of(view: &View, pod: &Pod, port: u32) -> Option<String> {
         .then(|| mtls::identity(view, &pod.namespace, &pod.service_account))
 }
 
-/// The endpoints that take new connections, in a fixed order. Costs what this service has, and no more.
+/// Returns the endpoints that accept new connections, in a deterministic order. The cost depends only on the size of
+/// this service.
 pub fn endpoints(view: &View, service: &Service, port: &Port) -> Vec<Endpoint> {
     let mut found = match service.origin {
         Origin::Kubernetes => slice_endpoints(view, service, port),
@@ -50,7 +51,8 @@ pub fn endpoints(view: &View, service: &Service, port: &Port) -> Vec<Endpoint> {
 
 fn slice_endpoints(view: &View, service: &Service, port: &Port) -> Vec<Endpoint> {
     let mut found = Vec::new();
-    // A pod is one endpoint, at its address of the first family; where clients choose, they may choose either.
+    // A pod is one endpoint, at its address in the primary IP family. Clients of a headless Service may use either
+    // family.
     let count = if service.is_headless() {
         service.families.len()
     } else {
@@ -71,7 +73,8 @@ fn slice_endpoints(view: &View, service: &Service, port: &Port) -> Vec<Endpoint>
             }
             let pod = endpoint.pod.as_ref().and_then(|key| view.pods.get(key));
             if endpoint.pod.is_some() && pod.is_none() && view.issues_identities() {
-                // Its slice has not heard yet that it is gone; without its identity, clients would speak in the clear.
+                // The pod is deleted but its EndpointSlice is stale. Skip it: without its identity, clients would
+                // connect in plaintext.
                 continue;
             }
             let on_node = || view.localities.get(&endpoint.node).cloned();
@@ -117,7 +120,7 @@ fn service_entry_endpoints(view: &View, service: &Service, port: &Port) -> Vec<E
         Resolution::Dns | Resolution::DnsRoundRobin
     );
     if uses_dns && found.is_empty() && service.selector.is_empty() {
-        // A wildcard is no name that DNS knows.
+        // A wildcard host cannot be resolved through DNS.
         if crate::host::is_wildcard(&service.host) {
             return found;
         }
@@ -206,7 +209,7 @@ fn from_workload_entry(
     })
 }
 
-/// Where a pod runs.
+/// Returns a pod's locality: from its own label, or else from its node.
 pub fn locality_of(view: &View, pod: &Pod) -> Locality {
     pod.own_locality()
         .or_else(|| view.localities.get(&pod.node).cloned())

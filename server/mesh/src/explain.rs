@@ -1,7 +1,7 @@
-//! What a request would meet, step by step, each with the object that is to thank for it.
+//! Implements `trireme explain route`: traces a request step by step and names the object responsible for each step.
 //!
-//! Configuration is made and read back as the workload's proxy would read it, and the route is found by the proxy's own
-//! decision (`trireme_proxy_core::route`), so that this cannot say anything else than what happens.
+//! The configuration is generated and parsed exactly as for the workload's proxy, and the route is selected by the
+//! proxy's own matching code (`trireme_proxy_core::route`), so the explanation cannot diverge from actual behaviour.
 
 mod access;
 mod destination;
@@ -21,34 +21,34 @@ use crate::proto::{protobuf, route as pb};
 use crate::resource::Subscription;
 use crate::workload::{Role, Workload};
 
-/// A request as somebody asks about it.
+/// The request to explain.
 #[derive(Debug, Clone)]
 pub struct Request {
-    /// Method, path and headers; the authority is that of `host`, with `:port` where the client would write it.
+    /// Method, path and headers. The authority is `host`, with `:port` if a client would include it.
     pub head: RequestHead,
-    /// As the client names it: `reviews`, `reviews.shop`, `api.example.com`, `10.96.0.7`.
+    /// The destination as the client specifies it: `reviews`, `reviews.shop`, `api.example.com` or `10.96.0.7`.
     pub host: String,
     pub port: u32,
-    /// The share of requests that this one stands for, where several clusters have weights: anything below 2^64.
+    /// The random value used to choose among weighted clusters. Any `u64` is valid.
     pub draw: u64,
-    /// Since 1970; tokens are judged by it.
+    /// The current Unix time, used to validate JWTs.
     pub now_seconds: u64,
 }
 
-/// One thing on the way.
+/// One step in the handling of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Step {
     pub what: String,
     pub result: String,
-    /// `VirtualService shop/reviews`, where an object is behind it.
+    /// The responsible object, if any, such as `VirtualService shop/reviews`.
     pub object: Option<String>,
 }
 
-/// See the module's page.
+/// The steps that a request goes through, and its outcome.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Explanation {
     pub steps: Vec<Step>,
-    /// In one line.
+    /// A one-line summary of the result.
     pub outcome: String,
 }
 
@@ -80,7 +80,7 @@ impl fmt::Display for Explanation {
     }
 }
 
-/// `/apis/GROUP/VERSION/namespaces/NS/virtual-service/NAME` as people say it.
+/// Converts `/apis/GROUP/VERSION/namespaces/NS/virtual-service/NAME` to `VirtualService NS/NAME`.
 fn object_name(reference: &str) -> String {
     let parts: Vec<&str> = reference.trim_start_matches('/').split('/').collect();
     let [_, _, _, _, namespace, kind, name] = parts[..] else {
@@ -95,7 +95,7 @@ fn object_name(reference: &str) -> String {
     format!("{spelled} {namespace}/{name}")
 }
 
-/// What the request would meet on its way from the workload.
+/// Explains how a request sent by the workload would be handled.
 pub fn route(mesh: &Mesh, workload: &Workload, request: &Request) -> Explanation {
     let mut explanation = Explanation::default();
     let scope = mesh.scope(workload);
@@ -153,7 +153,7 @@ fn through_routes(
     {
         return explanation.with_outcome(denial);
     }
-    // Tokens were taken off it, and claims put on.
+    // The JWT filter may have removed tokens from the request and added claim headers.
     let request = &check.request;
     let (lookup, trace) = decide::explain_with(
         &configuration,
@@ -204,7 +204,7 @@ fn through_routes(
     }
 }
 
-/// The route as it was written, of which the proxy's form has less.
+/// Returns the Envoy message of the matched route, which has more detail than the proxy's parsed form.
 fn envoy_route<'a>(
     message: &'a pb::RouteConfiguration,
     matched: &MatchedRoute,

@@ -1,5 +1,5 @@
-//! Rate limits, which Istio's users write as EnvoyFilters: HTTP filters, the clusters they ask, and what routes and
-//! virtual hosts say to them. Nothing else of an EnvoyFilter has an effect.
+//! EnvoyFilter support, limited to rate limiting: the HTTP filters, the clusters of rate limit services, and per-route
+//! and per-virtual-host settings. All other EnvoyFilter patches have no effect.
 
 mod rate_limit;
 
@@ -11,7 +11,7 @@ use crate::view::{View, selects};
 use crate::workload::{Role, Workload};
 use crate::{ObjectKey, reference, validate};
 
-/// Where a filter would go.
+/// The kind of listener that a patch is being applied to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Context {
     SidecarInbound,
@@ -31,7 +31,8 @@ impl Context {
     }
 }
 
-/// The EnvoyFilters for a workload: of the root namespace and its own, by priority, then the oldest first.
+/// Returns the EnvoyFilters in the root namespace and the workload's namespace that select the workload, sorted by
+/// priority and then by age.
 fn selecting<'a>(view: &'a View, workload: &Workload) -> Vec<&'a EnvoyFilter> {
     let mut filters: Vec<&EnvoyFilter> = view
         .envoy_filters
@@ -66,7 +67,7 @@ fn patches<'a>(
         .collect()
 }
 
-/// Filters of a connection manager on this port, in the order in which they run.
+/// Returns the HTTP filters to insert in the connection manager for this port, in execution order.
 pub fn http_filters(
     view: &View,
     workload: &Workload,
@@ -97,7 +98,7 @@ pub fn http_filters(
     found
 }
 
-/// What virtual hosts and routes say to the filters.
+/// Applies the rate limit settings of virtual host and route patches to a route configuration.
 pub fn routes(
     view: &View,
     workload: &Workload,
@@ -152,7 +153,7 @@ pub fn routes(
 
 type Fields = serde_json::Map<String, serde_json::Value>;
 
-/// The patch's value where it is for these routes.
+/// Returns the patch's value if the patch matches this route configuration.
 fn value<'a>(
     patch: &'a ConfigPatch,
     context: Context,
@@ -190,7 +191,7 @@ fn matches_virtual_host(patch: &ConfigPatch, host: &route::VirtualHost) -> bool 
     })
 }
 
-/// What a proxy says to one patch by itself.
+/// Validates one patch in isolation with the proxy's parser.
 pub fn validate_patch(patch: &ConfigPatch) -> validate::ValidationResult {
     let Some(value) = patch.patch.as_ref().map(|it| &it.value) else {
         return Ok(());
@@ -218,7 +219,7 @@ pub fn validate_patch(patch: &ConfigPatch) -> validate::ValidationResult {
     }
 }
 
-/// Hosts of the mesh's own services that rate limit filters ask.
+/// Returns the hosts of the mesh services that the workload's rate limit filters call.
 pub fn rate_limit_hosts(view: &View, workload: &Workload) -> Vec<String> {
     let filters = patches(view, workload, ApplyTo::HttpFilter).into_iter();
     let names =
@@ -228,7 +229,7 @@ pub fn rate_limit_hosts(view: &View, workload: &Workload) -> Vec<String> {
         .collect()
 }
 
-/// Clusters of rate limit services.
+/// Returns the rate limit service clusters that EnvoyFilters add.
 pub fn clusters(view: &View, workload: &Workload) -> Vec<Resource> {
     let contexts = match workload.role {
         Role::Router => &[Context::Gateway][..],

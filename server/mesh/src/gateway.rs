@@ -1,5 +1,5 @@
-//! Gateways: what a router listens for, put together from all Gateways that select it, and the routes that
-//! VirtualServices give them; on the cluster's own, Ingresses, too; and the listeners of the Gateway API.
+//! Generates gateway listeners and routes from the Istio Gateways that select a router and their VirtualServices, from
+//! Ingresses on the built-in ingress gateway, and from Gateway API listeners.
 
 pub mod api;
 pub mod ingress;
@@ -35,38 +35,38 @@ use isolation::Receiver;
 pub use routes::{route_names, routes};
 pub use tls::{downstream, secret_name};
 
-/// A server of a Gateway on a port of the workload.
+/// A Gateway server, bound to a port of the gateway workload.
 pub struct Server {
-    /// The Gateway; for the servers of Ingresses, the first Ingress that needs it.
+    /// The Gateway that defines the server or, for an Ingress server, the first Ingress that needs it.
     pub source: Source,
-    /// Address and port of the workload.
+    /// The bind address on the workload. `port` is the workload's port.
     pub bind: String,
     pub port: u32,
     /// `namespace/name` of the Gateway.
     pub gateway: String,
-    /// Of the one object that it comes from.
+    /// Metadata reference to the source object, if the server comes from exactly one.
     pub reference: Option<String>,
-    /// Namespace pattern and host of each entry.
+    /// The namespace pattern and hostname of each `hosts` entry.
     pub hosts: Vec<(String, String)>,
     pub server: istio::Server,
-    /// As clients see it.
+    /// The port number that clients connect to.
     pub number: u32,
     pub protocol: Protocol,
     pub route_name: String,
-    /// A Secret of any namespace, which an Ingress beside it names, or a listener that may.
+    /// The TLS Secret of an Ingress or Gateway API listener. It may be in a different namespace from the workload.
     pub certificate: Option<ObjectKey>,
-    /// Of the Gateway API: the Gateway, and which of its listeners.
+    /// For a Gateway API server, the Gateway and the index of its listener.
     pub listener: Option<(ObjectKey, usize)>,
 }
 
-/// What a server tells its clients' hosts apart by.
+/// How a server distinguishes between hosts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Traffic {
-    /// The `Host` header.
+    /// By the `Host` header.
     Http,
-    /// SNI.
+    /// By SNI.
     Tls,
-    /// Nothing.
+    /// Hosts cannot be distinguished.
     Tcp,
 }
 
@@ -90,8 +90,8 @@ impl Server {
             || (self.protocol == Protocol::Https && terminates_tls(&self.server))
     }
 
-    /// Returns whether the server by itself affects the traffic for one of its hosts. A wildcard for plain HTTP or TLS
-    /// passthrough only says which routes may attach.
+    /// Returns true if the server itself affects traffic for the host. A wildcard host on a plain HTTP or TLS
+    /// passthrough server only determines which routes may attach.
     pub fn occupies(&self, host: &str) -> bool {
         !host::is_wildcard(host)
             || match self.traffic() {
@@ -110,10 +110,10 @@ impl Server {
     }
 }
 
-/// Servers by address and port of the workload.
+/// Servers, keyed by the workload's bind address and port.
 pub type Servers = BTreeMap<(String, u32), Vec<Server>>;
 
-/// The Gateways that select a workload, the oldest first.
+/// Returns the Gateways that select a workload, oldest first.
 pub fn selecting<'a>(view: &'a View, workload: &Workload) -> Vec<&'a Arc<istio::Gateway>> {
     let mut gateways: Vec<_> = view
         .gateways
@@ -149,7 +149,7 @@ pub fn workloads(view: &View) -> Vec<Workload> {
     all
 }
 
-/// Ports of the workload behind a port of its services; without a service the port itself.
+/// Maps a Service port to the workload's target ports. Returns the port itself if no Service exposes it.
 pub fn workload_ports(view: &View, workload: &Workload, number: u32) -> Vec<u32> {
     let pod = view.pods.get(&workload.key());
     let services = view
@@ -170,7 +170,7 @@ pub fn workload_ports(view: &View, workload: &Workload, number: u32) -> Vec<u32>
     targets
 }
 
-/// All servers of a workload. Of two that cannot share a port the older has it.
+/// Returns all servers of a workload. If two servers cannot share a port, the older one is kept.
 pub fn servers(view: &View, workload: &Workload) -> Servers {
     let owners = ownership::enforced(view, workload);
     let add = |servers: &mut Servers, all: Vec<Server>| {
@@ -189,7 +189,7 @@ pub fn servers(view: &View, workload: &Workload) -> Servers {
     servers
 }
 
-/// Returns the servers that Istio's Gateways ask of a workload, before conflicts are resolved.
+/// Returns the servers that Istio Gateways define for a workload, before conflicts are resolved.
 pub fn istio_servers(view: &View, workload: &Workload) -> Vec<Server> {
     let mut servers = Vec::new();
     for gateway in selecting(view, workload) {
@@ -238,7 +238,8 @@ fn add_if_compatible(view: &View, on_port: &mut Vec<Server>, one: Server) {
     }
 }
 
-/// `http.PORT`, or for a server that takes TLS off `https.PORT.PORT-NAME.GATEWAY.NAMESPACE`.
+/// Returns the route configuration name: `http.PORT`, or `https.PORT.PORT-NAME.GATEWAY.NAMESPACE` if the server
+/// terminates TLS.
 fn route_name(
     server: &istio::Server,
     protocol: Protocol,
@@ -292,8 +293,8 @@ fn is_tls_passthrough(server: &istio::Server) -> bool {
     })
 }
 
-/// HTTP shares with HTTP, what is told apart by server name with its like, unless the names are the same; anything
-/// else wants its port alone.
+/// Returns true if two servers can share a port: both are HTTP, or both are selected by SNI and have different hosts.
+/// Any other server needs a port of its own.
 fn can_share(old: &Server, new: &Server) -> bool {
     let http = |it: &Server| it.protocol.treatment() == Treatment::Http;
     let uses_sni = |it: &Server| it.protocol.is_tls() && it.server.tls.is_some();
@@ -304,7 +305,7 @@ fn can_share(old: &Server, new: &Server) -> bool {
         return false;
     }
     if is_tls_passthrough(&old.server) && is_tls_passthrough(&new.server) {
-        // Their names are those that VirtualServices match.
+        // Passthrough servers are distinguished by the SNI hosts that VirtualServices match.
         return true;
     }
     let names = |it: &Server| {
@@ -316,7 +317,8 @@ fn can_share(old: &Server, new: &Server) -> bool {
     !names(old).iter().any(|one| names(new).contains(one))
 }
 
-/// Whether a VirtualService of this namespace may be on the server, and the hosts they have in common.
+/// Returns the hosts that a server and a VirtualService have in common, considering only host entries that admit the
+/// VirtualService's namespace.
 pub fn shared_hosts(server: &Server, routing: &Routing) -> Vec<String> {
     let mut shared = BTreeSet::new();
     for (within, outer) in &server.hosts {
@@ -334,7 +336,7 @@ pub fn shared_hosts(server: &Server, routing: &Routing) -> Vec<String> {
     shared.into_iter().collect()
 }
 
-/// The VirtualServices of a server that the workload's namespace sees, the oldest first.
+/// Returns the VirtualServices that are bound to a server and visible in the workload's namespace, oldest first.
 pub fn routings<'a>(
     index: &'a RoutingIndex,
     server: &Server,
@@ -369,7 +371,7 @@ pub fn listeners(
         let tls = servers.iter().any(|it| it.traffic() == Traffic::Tls);
         let chains = isolation::chains(view, &owners, port, tls, &candidates);
         if chains.is_empty() {
-            // Nothing that could be done with a connection.
+            // Omit a listener without filter chains, since it could not handle any connection.
             continue;
         }
         let mut listener = pb::Listener {
@@ -482,7 +484,7 @@ fn chains_of(
     vec![(Receiver::Route(routing.key.namespace.clone()), chain)]
 }
 
-/// The first TCP route that is for this server.
+/// Returns the first TCP route that matches this server.
 fn tcp_route<'a>(
     context: &Context<'_>,
     index: &'a RoutingIndex,
@@ -528,7 +530,7 @@ fn sni_chains(
                     |name: &str| owners.permits(context.view, namespace, name, server.port);
                 let mut server_names = matched.sni_hosts.clone();
                 server_names.retain(|name| permits(name));
-                // A chain without names matches all.
+                // A filter chain without server names would match every connection.
                 let is_denied =
                     server_names.is_empty() && !(matched.sni_hosts.is_empty() && permits("*"));
                 if !applies || is_denied {

@@ -1,7 +1,8 @@
-//! Configuration of programs that are members without a proxy: gRPC's own xDS client.
+//! Proxyless gRPC: configuration for gRPC's built-in xDS client.
 //!
-//! A program dials `xds:///HOST:PORT`; the listener of that name leads to the routes of the service's port, and those
-//! to its clusters. gRPC knows round robin and hash rings, and wants weights of places.
+//! A client dials `xds:///HOST:PORT`. The listener with that name refers to the route configuration of the service
+//! port, which refers to its clusters. gRPC supports round robin and ring hash load balancing, and requires locality
+//! weights.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +17,7 @@ use crate::service::{Port, Resolution, Service};
 use crate::view::View;
 use crate::workload::Workload;
 
-/// Ports that gRPC may be spoken on.
+/// Returns the service ports that can carry gRPC.
 fn ports(scope: &Scope) -> impl Iterator<Item = (&Service, &Port)> {
     let services = scope
         .services
@@ -32,7 +33,7 @@ fn ports(scope: &Scope) -> impl Iterator<Item = (&Service, &Port)> {
     })
 }
 
-/// One listener for every name by which a service may be dialled.
+/// Returns one API listener for each name under which a service can be dialled.
 pub fn listeners(scope: &Scope) -> Vec<Resource> {
     let mut listeners = Vec::new();
     for (service, port) in ports(scope) {
@@ -84,7 +85,7 @@ pub fn route_names(scope: &Scope) -> BTreeSet<String> {
         .collect()
 }
 
-/// The routes of a service's port, by the name of its cluster.
+/// Returns the route configuration of a service port. `name` is the port's cluster name.
 pub fn routes(
     view: &View,
     scope: &Scope,

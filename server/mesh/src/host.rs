@@ -1,14 +1,15 @@
-//! Names of hosts: short names, wildcards, and which of two is the more specific.
+//! Hostname handling: short names, wildcard matching and specificity.
 
-/// The cluster's DNS domain. Istio calls it the trust domain's DNS suffix; this cluster has one.
+/// The cluster's DNS domain, which is not configurable.
 pub const CLUSTER_DOMAIN: &str = "cluster.local";
 
-/// The full name of a Kubernetes Service.
+/// Returns the fully qualified DNS name of a Kubernetes Service.
 pub fn service(name: &str, namespace: &str) -> String {
     format!("{name}.{namespace}.svc.{CLUSTER_DOMAIN}")
 }
 
-/// What a host written in an object of `namespace` means: a name without a dot is a Service beside the object.
+/// Resolves a host that is written in an object in `namespace`. A name without a dot refers to a Service in that
+/// namespace.
 pub fn resolve(host: &str, namespace: &str) -> String {
     let host = host.to_ascii_lowercase();
     if host.is_empty() || host.contains('.') || host.contains('*') {
@@ -22,7 +23,7 @@ pub fn is_wildcard(host: &str) -> bool {
     host.starts_with('*')
 }
 
-/// Whether any name can be meant by both: either may be a wildcard.
+/// Returns true if some name matches both hosts. Either may be a wildcard.
 pub fn matches(one: &str, other: &str) -> bool {
     match (one.strip_prefix('*'), other.strip_prefix('*')) {
         (Some(one), Some(other)) => one.ends_with(other) || other.ends_with(one),
@@ -32,7 +33,7 @@ pub fn matches(one: &str, other: &str) -> bool {
     }
 }
 
-/// Whether everything that `inner` means, `outer` means too.
+/// Returns true if `outer` matches every name that `inner` matches.
 pub fn covers(outer: &str, inner: &str) -> bool {
     match (outer.strip_prefix('*'), inner.strip_prefix('*')) {
         (Some(outer), Some(inner)) => inner.ends_with(outer),
@@ -42,7 +43,7 @@ pub fn covers(outer: &str, inner: &str) -> bool {
     }
 }
 
-/// Orders the more specific first: exact before wildcard, longer before shorter, then by name.
+/// Orders hosts from most to least specific: exact before wildcard, longer before shorter, then by name.
 pub fn by_specificity(one: &str, other: &str) -> std::cmp::Ordering {
     is_wildcard(one)
         .cmp(&is_wildcard(other))
@@ -50,8 +51,8 @@ pub fn by_specificity(one: &str, other: &str) -> std::cmp::Ordering {
         .then(one.cmp(other))
 }
 
-/// The names besides its own by which clients of a namespace reach a Service: as far as the two names end alike,
-/// what is left after cutting labels off (`web`, `web.shop`, `web.shop.svc`; from another namespace not `web`).
+/// Returns the short names by which clients in a namespace can reach a Service: `web.shop` and `web.shop.svc`, and
+/// within the same namespace also `web`.
 pub fn aliases(host: &str, client_namespace: &str) -> Vec<String> {
     let suffix = format!(".svc.{CLUSTER_DOMAIN}");
     let Some(short) = host.strip_suffix(&suffix) else {

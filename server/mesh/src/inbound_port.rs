@@ -1,4 +1,4 @@
-//! The ports on which a workload's application serves, as far as services or a Sidecar speak of them.
+//! A workload's inbound ports, as declared by Services or by a Sidecar's `ingress` listeners.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,28 +12,28 @@ use crate::view::{View, selects};
 use crate::workload::Workload;
 use crate::{ObjectKey, reference};
 
-/// One such port.
+/// A port on which the application serves.
 #[derive(Debug, Clone)]
 pub struct InboundPort {
-    /// Of the pod.
+    /// The port number in the pod.
     pub number: u32,
     pub protocol: Protocol,
-    /// That lead here, the one that counts first.
+    /// The services that target this port, in order of precedence.
     pub services: Vec<Arc<Service>>,
-    /// The first service's port.
+    /// The port number of the first service.
     pub service_port: u32,
-    /// Where the application is; absent means where the client says.
+    /// The application's address and port. `None` means the connection's original destination.
     pub endpoint: Option<(String, u32)>,
     pub connection_pool: Option<ConnectionPoolSettings>,
-    /// The sidecar takes TLS off.
+    /// Set if the sidecar terminates TLS on this port.
     pub tls: Option<ServerTlsSettings>,
-    /// The Sidecar that speaks of it.
+    /// Metadata reference to the Sidecar that declares the port.
     pub reference: Option<String>,
-    /// Nothing is intercepted: the proxy listens itself, on this address.
+    /// The address on which the proxy listens directly, if traffic to this port is not intercepted.
     pub bind: Option<String>,
 }
 
-/// All of them, by port.
+/// Returns a workload's inbound ports.
 pub fn inbound_ports(view: &View, scope: &Scope, workload: &Workload) -> Vec<InboundPort> {
     let served = service_ports(view, scope, workload);
     let sidecar = match &scope.sidecar {
@@ -72,7 +72,8 @@ pub fn inbound_ports(view: &View, scope: &Scope, workload: &Workload) -> Vec<Inb
         .collect()
 }
 
-/// `127.0.0.1:PORT` is the application behind the loopback; `0.0.0.0:PORT` the pod's own address.
+/// Parses a `defaultEndpoint`. `127.0.0.1:PORT` is the application on loopback, and `0.0.0.0:PORT` means the pod's own
+/// IP.
 fn endpoint(listener: &IngressListener, workload: &Workload) -> Option<(String, u32)> {
     let text = listener.default_endpoint.as_str();
     if text.is_empty() {

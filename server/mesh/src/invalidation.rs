@@ -1,4 +1,4 @@
-//! What a change of an object makes out of date, and for whom.
+//! Invalidation: which xDS resources an object change makes stale, and for which workloads.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +7,7 @@ use trireme_xds::Kind;
 
 use crate::scope_cache::ScopeVersion;
 
-/// A set of kinds of resources.
+/// A set of xDS resource types.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Types(u8);
 
@@ -47,23 +47,23 @@ impl Types {
     }
 }
 
-/// The outcome of [`crate::Mesh::update`]; several may be put together with [`Invalidation::merge`] before anything is sent.
+/// The result of [`crate::Mesh::update`]. Several can be combined with [`Invalidation::merge`] before a push.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Invalidation {
-    /// Hosts whose endpoints changed and nothing else about them.
+    /// Hosts for which only the endpoints changed.
     pub endpoints: BTreeSet<String>,
-    /// Types of which any resource of any workload may have changed.
+    /// Resource types for which any resource of any workload may have changed.
     pub types: Types,
-    /// Pods that changed in a way that only their own configuration shows.
+    /// Pods whose change affects only their own configuration.
     pub workloads: BTreeSet<ObjectKey>,
-    /// What changed, as `kind namespace/name`, for logs and status.
+    /// The changed objects, as `kind namespace/name`, for logs and status.
     pub objects: BTreeSet<String>,
-    /// Whether conditions of Istio objects are to be looked at again.
+    /// True if the status conditions of Istio objects must be recomputed.
     pub conditions: bool,
 }
 
 impl Invalidation {
-    /// These types and the conditions, if anything has changed.
+    /// Invalidates the given types and the status conditions if `changed` is true.
     pub(crate) fn when(changed: bool, types: Types) -> Invalidation {
         Invalidation {
             types: if changed { types } else { Types::NONE },
@@ -85,14 +85,14 @@ impl Invalidation {
     }
 }
 
-/// What of a [`Invalidation`] concerns one workload.
+/// The part of an [`Invalidation`] that affects one workload.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Affected {
-    /// To be generated again for everything subscribed.
+    /// Types for which all subscribed resources must be regenerated.
     pub types: Types,
-    /// Names of endpoint resources to be generated again besides.
+    /// Names of additional EDS resources to regenerate.
     pub endpoints: BTreeSet<String>,
-    /// What the workload sees now.
+    /// The current version of the workload's scope.
     pub scope_version: ScopeVersion,
 }
 

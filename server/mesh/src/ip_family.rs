@@ -1,4 +1,5 @@
-//! Which families of addresses a workload has. It is told of those alone: what it cannot reach is no service to it.
+//! IP families of a workload (IPv4, IPv6 or dual-stack). A workload receives configuration only for its own families,
+//! because it cannot reach services in the other.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,7 +9,7 @@ use crate::service::{ANY_ADDRESS, Service};
 use crate::view::View;
 use crate::workload::Workload;
 
-/// [`ANY_ADDRESS`] of IPv6.
+/// The IPv6 equivalent of [`ANY_ADDRESS`].
 const ANY_ADDRESS_IPV6: &str = "::";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,7 +26,7 @@ impl IpFamily {
         }
     }
 
-    /// As the API calls it. Endpoints that are names go with IPv4.
+    /// Parses a Kubernetes IP family or address type. `FQDN` endpoints are treated as IPv4.
     pub fn from_name(name: &str) -> IpFamily {
         match name {
             "IPv6" => IpFamily::Ipv6,
@@ -34,7 +35,7 @@ impl IpFamily {
     }
 }
 
-/// See the module's page.
+/// The IP families of a workload, in order of preference.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum IpFamilies {
     #[default]
@@ -45,7 +46,8 @@ pub enum IpFamilies {
 }
 
 impl IpFamilies {
-    /// The first is that of the address by which it introduces itself; of a second its pod knows.
+    /// Returns a workload's families. The primary is that of the address in its node ID, and the secondary comes from
+    /// its pod.
     pub fn of(view: &View, workload: &Workload) -> IpFamilies {
         match (
             IpFamily::of(&workload.address),
@@ -67,19 +69,18 @@ impl IpFamilies {
         }
     }
 
-    /// Which addresses of a name are used.
+    /// Returns the DNS lookup family for clusters that resolve hostnames.
     pub fn lookup(self) -> DnsLookupFamily {
         match self {
             IpFamilies::Ipv4 => DnsLookupFamily::V4Only,
             IpFamilies::Ipv4First => DnsLookupFamily::V4Preferred,
-            // Envoy's word for preferring IPv6.
+            // In Envoy, `AUTO` means prefer IPv6.
             IpFamilies::Ipv6First => DnsLookupFamily::Auto,
             IpFamilies::Ipv6 => DnsLookupFamily::V6Only,
         }
     }
 
-    /// Leaves to Kubernetes' Services the families that they share with these, in the order of these; one that shares none
-    /// goes.
+    /// Restricts each Kubernetes Service to these families, in this order. Removes Services that have none of them.
     pub fn restrict_services(self, services: &mut BTreeMap<String, Arc<Service>>) {
         services.retain(|_, service| {
             let own = &service.families;
@@ -102,7 +103,7 @@ impl IpFamilies {
         });
     }
 
-    /// Has a listener for any address listen in each family. It keeps its name.
+    /// Makes a wildcard listener bind in each of these families. The listener's name is unchanged.
     pub fn bind_all_families(self, listener: &mut listener::Listener) {
         use core::address::Address::SocketAddress;
         use core::socket_address::PortSpecifier::PortValue;
@@ -131,7 +132,7 @@ impl IpFamilies {
     }
 }
 
-/// The address of a workload's pod that is of the other family than its own.
+/// Returns the secondary address of a dual-stack workload's pod.
 pub fn second_address<'a>(view: &'a View, workload: &Workload) -> Option<&'a String> {
     let pod = view.pods.get(&workload.key())?;
     let mut all = [&pod.address].into_iter().chain(&pod.second_address);

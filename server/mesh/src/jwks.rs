@@ -1,5 +1,6 @@
-//! The keys by which issuers sign tokens. Proxies get them with their configuration and fetch nothing: the leader does, and
-//! keeps each set in a Secret, so that all servers tell the same, also after a restart while the issuer is down.
+//! JWKS for JWT validation. Proxies receive the keys inline and never fetch them. The leader fetches each JWKS and
+//! stores it in a Secret, so that all servers distribute the same keys, even after a restart while the issuer is
+//! unavailable.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,25 +12,25 @@ use trireme_model::istio::JwtRule;
 
 use crate::view::View;
 
-/// The type of these Secrets, which lie in `istio-system`.
+/// The type of the JWKS Secrets, which are stored in `istio-system`.
 pub const SECRET_TYPE: &str = "mesh.trireme.io/issuer-keys";
-/// Where an issuer says where its keys are.
+/// Path of the OIDC discovery document, which contains the issuer's JWKS URI.
 const DISCOVERY_PATH: &str = "/.well-known/openid-configuration";
-/// Istio's, where a rule says nothing.
+/// Istio's default JWKS fetch timeout.
 const DEFAULT_FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What such a Secret holds.
+/// The content of a JWKS Secret.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct CachedJwks {
     pub url: String,
-    /// The last good set; empty where there is none.
+    /// The last valid JWKS, or empty if none has been fetched.
     pub keys: String,
-    /// Why the last try failed, and since when tries do.
+    /// The error of the last fetch, if it failed. `failing_since` is when the failures began.
     pub error: String,
     pub failing_since: String,
 }
 
-/// Where a rule's keys are fetched, unless it has them itself.
+/// Returns the URL from which to fetch a rule's JWKS, or `None` if the JWKS is inline.
 pub fn url(rule: &JwtRule) -> Option<String> {
     match (rule.jwks.as_str(), rule.jwks_uri.as_str()) {
         ("", "") => Some(format!(
@@ -41,12 +42,12 @@ pub fn url(rule: &JwtRule) -> Option<String> {
     }
 }
 
-/// Whether what is at this URL is not the keys, but says where they are.
+/// Returns true if the URL refers to an OIDC discovery document instead of a JWKS.
 pub fn is_discovery(url: &str) -> bool {
     url.ends_with(DISCOVERY_PATH)
 }
 
-/// All that is to be fetched, each with how long it may take.
+/// Returns all URLs to fetch, each with its timeout.
 pub fn urls_to_fetch(view: &View) -> BTreeMap<String, Duration> {
     let new = view
         .request_authentications
@@ -67,7 +68,7 @@ pub fn urls_to_fetch(view: &View) -> BTreeMap<String, Duration> {
         .collect()
 }
 
-/// Whether a set has a key of a sort that tokens are signed by.
+/// Returns true if the JWKS contains a signing key of a supported type.
 pub fn is_usable(set: &Value) -> bool {
     let mut keys = set["keys"].as_array().into_iter().flatten();
     keys.any(|key| {
@@ -88,7 +89,7 @@ pub(crate) fn fetched<'a>(view: &'a View, url: &str) -> Option<&'a CachedJwks> {
     view.jwks.values().find(|it| it.url == url)
 }
 
-/// A rule's keys, where it has usable ones.
+/// Returns a rule's JWKS, if it is available and usable.
 pub(crate) fn usable_jwks<'a>(view: &'a View, rule: &'a JwtRule) -> Option<&'a str> {
     let text = match url(rule) {
         Some(url) => &fetched(view, &url)?.keys,
@@ -97,7 +98,8 @@ pub(crate) fn usable_jwks<'a>(view: &'a View, rule: &'a JwtRule) -> Option<&'a s
     is_usable(&serde_json::from_str(text).ok()?).then_some(text.as_str())
 }
 
-/// A set by which no token is good; Envoy refuses an empty one. Its public key is a sentence, so nobody has the private one.
+/// Returns a JWKS that validates no token, because Envoy rejects an empty one. Its public key is an English sentence,
+/// so no matching private key is known.
 pub(crate) fn reject_all_jwks() -> String {
     let x = URL_SAFE_NO_PAD.encode("keys of the issuer are not known");
     json!({"keys": [{"kty": "OKP", "crv": "Ed25519", "alg": "EdDSA", "kid": "unknown", "x": x}]})

@@ -1,20 +1,20 @@
-//! Istio's and Kubernetes' objects to proxy configuration, as a pure function of a view.
+//! The mesh control plane: translates Istio and Kubernetes objects into xDS configuration, as a pure function of a view
+//! of the cluster.
 //!
-//! **In:** changes of objects ([`Mesh::update`]), as watches deliver them, and a [`Workload`] that asks. **Out:** xDS
-//! resources ([`Mesh::generate`]) in the names and shapes of Istio 1.2x, each with a version that is a digest of its
-//! bytes, and of each change the names of what it makes stale ([`Invalidation`]), so that whoever streams them sends no more
-//! than that.
+//! **Input:** object changes from watches ([`Mesh::update`]) and the requesting [`Workload`]. **Output:** xDS resources
+//! ([`Mesh::generate`]) with the names and structure of Istio 1.2x, each versioned by a digest of its bytes. Each
+//! change also yields the resources that it invalidates ([`Invalidation`]), so that the xDS server pushes only those.
 //!
-//! Kept here:
-//! - the same objects give the same bytes, on every server and however often they changed in between;
-//! - an endpoint's change costs what its service's endpoints cost, however many services there are;
-//! - no resource names a cluster that is not there, unless an object does;
-//! - what a proxy would refuse is left out or closed, and holds up nothing beside it;
-//! - where host ownership is enforced, no namespace's objects receive the traffic for another namespace's hosts;
-//! - every route, cluster and virtual host that an object caused names it in its metadata.
+//! Invariants:
+//! - The same objects produce the same bytes on every server, regardless of the history of changes.
+//! - The cost of an endpoint change depends on that service's endpoints, not on the number of services.
+//! - No resource refers to a missing cluster unless a user's object does.
+//! - Configuration that a proxy would reject is omitted or made to fail closed, and does not block other configuration.
+//! - If host ownership is enforced, no namespace's objects receive traffic for another namespace's hosts.
+//! - Every route, cluster and virtual host names its source object in its metadata.
 //!
-//! Not here, on purpose: streams, subscriptions and acknowledgements (server/xds), reading configuration back (xds),
-//! what a proxy does with it (proxy/core), making certificates, fetching keys.
+//! Out of scope: streams, subscriptions and ACKs (`server/xds`), parsing configuration (`proxy/xds`), proxy behaviour
+//! (`proxy/core`), issuing certificates and fetching JWKS.
 
 #![forbid(unsafe_code)]
 
@@ -73,7 +73,7 @@ pub use view::{
 };
 pub use workload::{Role, Workload};
 
-/// How metadata names an object of Istio's networking group.
+/// Returns the xDS metadata reference to an object in Istio's networking API group.
 pub(crate) fn reference(kind: &str, key: &ObjectKey) -> String {
     let group = trireme_model::istio::GROUP;
     trireme_xds::metadata::object_reference(group, "v1", kind, &key.namespace, &key.name)

@@ -1,5 +1,5 @@
-//! Listeners of a sidecar: one for what its application sends, one for what comes to it, and behind the first, bound
-//! to no port, one for each address that services have.
+//! Generates sidecar listeners (LDS): `virtualOutbound`, `virtualInbound`, and one unbound listener per service
+//! address, to which `virtualOutbound` hands off connections.
 
 mod chain;
 mod connection;
@@ -28,14 +28,15 @@ pub const OUTBOUND_PORT: u32 = 15001;
 pub const INBOUND_PORT: u32 = 15006;
 const HTTP_MANAGER: &str = "envoy.filters.network.http_connection_manager";
 pub const TCP_PROXY: &str = "envoy.filters.network.tcp_proxy";
-/// What the inspector makes of the first bytes of HTTP/1 and of HTTP/2 without TLS.
+/// The application protocols that the HTTP inspector reports for plaintext HTTP/1 and HTTP/2.
 pub const PLAIN_HTTP: [&str; 3] = ["http/1.0", "http/1.1", "h2c"];
-/// How long a connection whose protocol nobody said may stay silent before it is taken for TCP: a server that speaks
-/// first is held up that long, a client that is slower loses its HTTP routes. Half a second is over what a busy
-/// machine needs between connecting and sending, and under what people notice.
+/// How long protocol detection waits for a client's first bytes before treating the connection as TCP. Server-first
+/// protocols are delayed by this much, and slower clients lose HTTP routing. 500 ms is longer than a busy machine needs
+/// between connecting and sending, and shorter than users notice.
 const DETECTION_TIMEOUT_MS: u64 = 500;
 
-/// Listeners as they are sent: in the families of the workload, with what Telemetries say, and without what a proxy would refuse.
+/// Finalizes listeners: binds them in the workload's IP families, applies Telemetry settings, and removes parts that a
+/// proxy would reject.
 pub fn finish(
     view: &View,
     workload: &Workload,
@@ -55,12 +56,12 @@ pub fn finish(
     finished.collect()
 }
 
-/// `ADDRESS_PORT`
+/// Returns a listener name: `ADDRESS_PORT`.
 pub fn name(bind: &str, port: u32) -> String {
     format!("{bind}_{port}")
 }
 
-/// The time to wait for a first byte where detection is on.
+/// Returns the protocol detection timeout.
 pub(crate) fn detection_timeout(
     mesh: &crate::mesh_config::MeshConfig,
 ) -> Option<crate::proto::protobuf::Duration> {
@@ -114,12 +115,12 @@ fn original_destination() -> pb::ListenerFilter {
     )
 }
 
-/// The filter that a connection manager is.
+/// Wraps an HTTP connection manager in a network filter.
 pub fn http(manager: &crate::proto::hcm::HttpConnectionManager) -> pb::Filter {
     network_filter(HTTP_MANAGER, manager)
 }
 
-/// Not a socket of its own: connections come from the listener that takes everything.
+/// Makes the listener virtual: it binds no socket and receives connections from `virtualOutbound`.
 fn unbound(listener: &mut pb::Listener) {
     listener.bind_to_port = boolean(false);
 }

@@ -1,12 +1,12 @@
-//! Where something runs: region, zone and sub-zone, each possibly unknown.
+//! Workload locality: region, zone and sub-zone, any of which may be unknown.
 
 use std::fmt;
 
-/// Labels of nodes that say where they stand.
+/// Node topology labels.
 const REGION_LABEL: &str = "topology.kubernetes.io/region";
 const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 const SUB_ZONE_LABEL: &str = "topology.istio.io/subzone";
-/// A pod's or WorkloadEntry's own word for it, dots instead of slashes where it is a label.
+/// Label that overrides the locality of a pod or WorkloadEntry. Its value uses dots instead of slashes.
 pub const LOCALITY_LABEL: &str = "istio-locality";
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -17,7 +17,7 @@ pub struct Locality {
 }
 
 impl Locality {
-    /// Reads `region/zone/sub-zone`, the rest possibly absent.
+    /// Parses `region/zone/sub-zone`. Trailing parts may be omitted.
     pub fn parse(text: &str) -> Locality {
         let mut parts = text.splitn(3, '/').map(str::to_owned);
         Locality {
@@ -40,7 +40,7 @@ impl Locality {
         self.region.is_empty() && self.zone.is_empty() && self.sub_zone.is_empty()
     }
 
-    /// Whether a pattern such as `region/zone/*` or `region` means this place.
+    /// Returns true if this locality matches a pattern such as `region/zone/*` or `region`.
     pub fn matches(&self, pattern: &str) -> bool {
         let mine = [&self.region, &self.zone, &self.sub_zone];
         let mut parts = pattern.split('/');

@@ -1,4 +1,5 @@
-//! The mesh: the view, what was made from it, and the answers to those who ask.
+//! [`Mesh`], the crate's entry point: holds the cluster view and derived caches, and generates xDS resources on
+//! request.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
@@ -26,14 +27,14 @@ use crate::view::{MeshError, SigningCa, View, selects};
 use crate::workload::{CLUSTER_ID, Role, Workload};
 use crate::{gateway, grpc, listener, mtls, route, secret, validate};
 
-/// Assignments that are kept: those of 5,000 services for two places, about 40 MB of endpoints at ten a service.
-/// Beyond that the oldest names go, and cost their making again when asked for.
+/// Maximum number of cached load assignments: enough for 5,000 services in two localities, about 40 MB at ten endpoints
+/// per service. Beyond that, the entries that sort first are evicted and regenerated on demand.
 const MAX_CACHED_ASSIGNMENTS: usize = 20_000;
 
-/// What an assignment depends on besides its service: host, cluster, who asks.
+/// Cache key of a load assignment: host, cluster name, scope and client location.
 type AssignmentKey = (String, String, ScopeKey, String);
 
-/// See the module's page.
+/// The mesh's view of the cluster, with caches of the configuration generated from it.
 #[derive(Debug, Default)]
 pub struct Mesh {
     view: View,
@@ -41,7 +42,8 @@ pub struct Mesh {
     rules: OnceLock<RuleIndex>,
     scopes: Mutex<ScopeCache>,
     assignments: Mutex<BTreeMap<AssignmentKey, Resource>>,
-    /// What proxies refuse of each object, as [`Invalidation::objects`] names it; an entry goes when its object changes.
+    /// Cached proxy rejection messages per object, keyed as in [`Invalidation::objects`]. An entry is evicted when its
+    /// object changes.
     rejections: Mutex<BTreeMap<String, Vec<String>>>,
 }
 
@@ -50,12 +52,12 @@ impl Mesh {
         Mesh::default()
     }
 
-    /// Every kind of object to list and watch, each storage once.
+    /// Returns the kinds to list and watch, with one API version per stored resource.
     pub fn watched() -> &'static [&'static ObjectKind] {
         View::watched()
     }
 
-    /// Whether an object of a watched kind can make any difference, by its name alone.
+    /// Returns true if an object of a watched kind can affect the mesh, judging by its name alone.
     pub fn reads(kind: &ObjectKind, namespace: &str, name: &str) -> bool {
         use crate::mesh_config::{CONFIG_MAP, NAMESPACE};
         kind != trireme_model::kinds::CONFIG_MAP || (namespace, name) == (NAMESPACE, CONFIG_MAP)
@@ -65,7 +67,7 @@ impl Mesh {
         &self.view
     }
 
-    /// Takes in one change and answers what it makes stale. A malformed object leaves everything as it was.
+    /// Applies one object change and returns what it invalidates. A malformed object leaves the mesh unchanged.
     pub fn update(
         &mut self,
         kind: &'static ObjectKind,
@@ -79,7 +81,7 @@ impl Mesh {
         for object in &invalidation.objects {
             rejections.remove(object);
         }
-        // Where pods run and what Secrets hold is not part of what a scope keeps.
+        // Scopes do not depend on endpoints or Secret contents, so only other changes clear them.
         let scope_types = Types::CLUSTERS.union(Types::LISTENERS).union(Types::ROUTES);
         if invalidation.types.intersects(scope_types) {
             self.routings = OnceLock::new();
@@ -105,11 +107,11 @@ impl Mesh {
         Ok(invalidation)
     }
 
-    /// The workload behind a node, completed by what the cluster knows of its pod.
+    /// Returns the workload for an xDS node, completed with information from its pod.
     pub fn workload(&self, node: &Node) -> Result<Workload, NodeIdError> {
         let mut workload = Workload::from_node(node)?;
         if let Some(pod) = self.view.pods.get(&workload.key()) {
-            // The pod's labels are the truth; what the proxy sent is what they were when it started.
+            // The pod's labels are authoritative. The proxy reports the labels that it had at startup.
             workload.labels.clone_from(&pod.labels);
             if workload.locality.is_unknown() {
                 workload.locality = locality_of(&self.view, pod);
@@ -125,17 +127,18 @@ impl Mesh {
         Ok(workload)
     }
 
-    /// Who a workload is, and who certifies that.
+    /// Returns the mesh CA and the workload's SPIFFE identity.
     pub fn identity(&self, workload: &Workload) -> Option<(&SigningCa, String)> {
         let ca = self.view.signing_ca()?;
-        // Of a pod it is known; whoever is none has proven it.
+        // A pod's service account is known from the API. Any other client has authenticated as the account that it
+        // reports.
         let pod = self.view.pods.get(&workload.key());
         let account = pod.map_or(&workload.service_account, |pod| &pod.service_account);
         let identity = mtls::identity(&self.view, &workload.namespace, account);
         (!account.is_empty()).then_some((ca, identity))
     }
 
-    /// The workload that a pod's proxy would be.
+    /// Returns the workload that a pod's proxy would connect as.
     pub fn workload_of_pod(&self, key: &ObjectKey) -> Option<Workload> {
         let pod = self.view.pods.get(key)?;
         Some(Workload {
@@ -155,7 +158,8 @@ impl Mesh {
         })
     }
 
-    /// Some Gateway selects pods with these labels, or they are the gateways that every cluster has.
+    /// Returns true if a Gateway selects pods with these labels, or if they identify a Gateway API proxy or a built-in
+    /// gateway.
     fn is_gateway(&self, labels: &BTreeMap<String, String>) -> bool {
         let mut gateways = self.view.gateways.values();
         gateways.any(|it| !it.spec.selector.is_empty() && selects(&it.spec.selector, labels))
@@ -165,9 +169,9 @@ impl Mesh {
                 .is_some_and(|it| it == "ingressgateway" || it == "egressgateway")
     }
 
-    /// The resources of a kind that a workload should have, of those subscribed to. A name that means nothing to it
-    /// is left out, except routes: an unknown one is there and empty, as Envoy waits for it. Secrets are not authorized
-    /// here: what is sent to a client comes from [`Mesh::secrets`].
+    /// Generates the subscribed resources of one type for a workload. Unknown names are omitted, except that an unknown
+    /// route configuration is returned empty because Envoy waits for it. This method does not authorize access to
+    /// Secrets; use [`Mesh::secrets`] for anything sent to a client.
     pub fn generate(&self, workload: &Workload, kind: Kind, names: &Subscription) -> Vec<Resource> {
         let scope = self.scope(workload);
         let mut resources = match kind {
@@ -187,7 +191,7 @@ impl Mesh {
         resources
     }
 
-    /// Returns the Secrets that a workload's configuration names and that the requester may have.
+    /// Returns the Secrets that a workload's configuration refers to and that the requester is authorized to read.
     pub fn secrets(
         &self,
         workload: &Workload,
@@ -203,7 +207,8 @@ impl Mesh {
         )
     }
 
-    /// What of a change concerns a workload. `sight` is what its scope had when it was last asked for.
+    /// Returns the part of an invalidation that affects a workload. `scope_version` is the version of its scope when
+    /// its configuration was last generated.
     pub fn affected(
         &self,
         invalidation: &Invalidation,
@@ -229,7 +234,8 @@ impl Mesh {
         affected
     }
 
-    /// What proxies refuse of an object; `find` is asked once after each of its changes.
+    /// Returns the proxy rejection messages for an object. `find` is called once per change of the object, and its
+    /// result is cached.
     pub(crate) fn rejections(
         &self,
         kind: &str,
@@ -255,7 +261,7 @@ impl Mesh {
         self.rules.get_or_init(|| RuleIndex::build(&self.view))
     }
 
-    /// What the workload sees.
+    /// Returns the workload's scope: the services and rules that are visible to it.
     pub fn scope(&self, workload: &Workload) -> Arc<Scope> {
         let key = Scope::key_of(&self.view, self.routings(), self.rules(), workload);
         let scopes = || self.scopes.lock().unwrap_or_else(PoisonError::into_inner);
@@ -293,7 +299,7 @@ impl Mesh {
                 let mut listeners = scope.cached(CacheSlot::OutboundListeners, "", || {
                     listener::outbound(&self.view, scope, workload)
                 });
-                // To itself a pod connects without a proxy.
+                // Omit listeners for the pod's own addresses, because a pod's connections to itself bypass the proxy.
                 for address in [&workload.address]
                     .into_iter()
                     .chain(second_address(&self.view, workload))
@@ -362,7 +368,8 @@ impl Mesh {
             .collect()
     }
 
-    /// The endpoints of one cluster. `None` where the workload does not see the service, or its endpoints are not sent apart.
+    /// Returns the load assignment of one cluster. Returns `None` if the service is not visible to the workload or does
+    /// not use EDS.
     pub fn assignment(&self, scope: &Scope, workload: &Workload, name: &str) -> Option<Resource> {
         let (number, subset, host) = cluster::parse_name(name)?;
         let service = scope.service(host)?;
@@ -407,7 +414,7 @@ impl Mesh {
     }
 }
 
-/// The least key of a host's assignments.
+/// Returns the smallest `ScopeKey`, for use as a range bound.
 fn min_scope_key() -> ScopeKey {
     ScopeKey {
         role: Role::Sidecar,
@@ -440,7 +447,7 @@ pub(crate) fn client(workload: &Workload) -> Client<'_> {
     }
 }
 
-/// What of a client preferences among endpoints look at.
+/// Returns a cache key made of the client properties that affect endpoint priorities: locality, node and labels.
 fn client_location_key(workload: &Workload) -> String {
     let labels: Vec<String> = workload
         .labels

@@ -1,7 +1,8 @@
-//! Mutual TLS between workloads: who is who, what PeerAuthentications ask for, and both ends as proxies have them.
+//! Mutual TLS (mTLS) between workloads: SPIFFE identities, PeerAuthentication modes, and the client and server
+//! transport sockets.
 //!
-//! A workload is `spiffe://TRUST-DOMAIN/ns/NAMESPACE/sa/ACCOUNT`, and shows a certificate for that. Everything here is
-//! in force as soon as the mesh has an authority.
+//! A workload's identity is `spiffe://TRUST-DOMAIN/ns/NAMESPACE/sa/ACCOUNT`, and it presents a certificate for that
+//! identity. mTLS takes effect as soon as the mesh has a CA.
 
 use std::collections::BTreeMap;
 
@@ -16,13 +17,13 @@ use crate::protocol::{Protocol, Treatment};
 use crate::service::{Port, Service};
 use crate::view::{Pod, View, in_namespace, selects};
 
-/// The secret with a workload's own certificate, and the one with the authorities that it believes.
+/// SDS name of a workload's own certificate. [`ROOT_CA_SECRET`] is the SDS name of the CA bundle that it trusts.
 pub const WORKLOAD_CERT_SECRET: &str = "default";
 pub const ROOT_CA_SECRET: &str = "ROOTCA";
-/// By which proxies tell each other what is inside: HTTP in its versions, and anything.
+/// ALPN values with which proxies indicate HTTP inside mTLS. [`TCP_ALPN`] indicates any other protocol.
 pub const HTTP_ALPN: [&str; 3] = ["istio-http/1.0", "istio-http/1.1", "istio-h2"];
 pub const TCP_ALPN: [&str; 2] = ["istio-peer-exchange", "istio"];
-/// All of them.
+/// All of Istio's mTLS ALPN values.
 pub const ISTIO_ALPN: [&str; 5] = [
     "istio-http/1.0",
     "istio-http/1.1",
@@ -31,14 +32,14 @@ pub const ISTIO_ALPN: [&str; 5] = [
     "istio",
 ];
 
-/// What a workload takes on a port.
+/// The mTLS mode of a workload port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
-    /// Only what is plain, as far as the mesh is concerned.
+    /// Mesh mTLS is disabled, and only plaintext is accepted.
     Plain,
-    /// Both.
+    /// Both mTLS and plaintext are accepted.
     Permissive,
-    /// Only who shows who he is.
+    /// Only mTLS is accepted.
     Strict,
 }
 
@@ -51,13 +52,13 @@ fn mode_of(mode: MutualTlsMode) -> Option<Mode> {
     }
 }
 
-/// Who somebody is.
+/// Returns the SPIFFE identity of a service account.
 pub fn identity(view: &View, namespace: &str, account: &str) -> String {
     let domain = &view.mesh.trust_domain;
     format!("spiffe://{domain}/ns/{namespace}/sa/{account}")
 }
 
-/// What a workload takes on one of its own ports; on port 0, on those that nobody speaks of.
+/// Returns the mTLS mode of a workload port. Port 0 stands for all undeclared ports.
 pub fn mode(view: &View, namespace: &str, labels: &BTreeMap<String, String>, port: u32) -> Mode {
     mode_at(
         view,
@@ -76,7 +77,7 @@ pub(crate) fn mode_at(view: &View, workload_port: WorkloadPort<'_>) -> Mode {
     }
     let configured = peer_authentication(view, workload_port).map(|(mode, _)| mode);
     match configured.or_else(|| workload_port.policy(view).map(legacy_mode)) {
-        // Nobody could show anything yet.
+        // Certificates are not being issued yet, so no client could satisfy `STRICT`.
         Some(Mode::Strict) if !view.issues_identities() => Mode::Permissive,
         mode => mode.unwrap_or(Mode::Permissive),
     }
@@ -90,8 +91,8 @@ fn legacy_mode(policy: &Policy) -> Mode {
     }
 }
 
-/// The nearest PeerAuthentication that says something: for the port, for the workload, its namespace, the mesh; of
-/// several, the oldest.
+/// Returns the most specific PeerAuthentication that sets a mode: port level, then workload, namespace and mesh. At
+/// each level the oldest wins.
 pub(crate) fn peer_authentication<'a>(
     view: &'a View,
     workload_port: WorkloadPort<'_>,
@@ -136,7 +137,7 @@ pub(crate) fn peer_authentication<'a>(
         .or_else(|| within(root))
 }
 
-/// Whether a pod takes mutual TLS on a port.
+/// Returns true if a pod accepts mTLS on a port.
 pub fn accepts_mtls(view: &View, pod: &Pod, port: u32) -> bool {
     let workload_port = WorkloadPort {
         namespace: &pod.namespace,
@@ -149,7 +150,7 @@ pub fn accepts_mtls(view: &View, pod: &Pod, port: u32) -> bool {
         && mode_at(view, workload_port) != Mode::Plain
 }
 
-/// Whether every endpoint of a service takes mutual TLS.
+/// Returns true if auto mTLS is enabled and every endpoint of a service accepts mTLS.
 pub fn all_accept_mtls(view: &View, service: &Service, port: &Port) -> bool {
     let found = endpoints(view, service, port);
     !found.is_empty()
@@ -177,7 +178,7 @@ fn common(alpn: &[&str], names: Vec<tls::SubjectAltNameMatcher>) -> tls::CommonT
     }
 }
 
-/// Identities that begin so.
+/// Builds a matcher for URI SANs with the given prefix.
 fn uri_prefix(text: String) -> tls::SubjectAltNameMatcher {
     tls::SubjectAltNameMatcher {
         san_type: tls::subject_alt_name_matcher::SanType::Uri as i32,
@@ -189,9 +190,9 @@ fn uri_prefix(text: String) -> tls::SubjectAltNameMatcher {
     }
 }
 
-/// The server's end: every client of the trust domain is let in, and known.
+/// Builds the server-side mTLS socket, which accepts and authenticates any client in the trust domain.
 pub fn downstream(view: &View, http: bool) -> core::TransportSocket {
-    // Who offers nothing else than that he is of the mesh speaks what he likes.
+    // A client that offers only the `istio` ALPN value may use any HTTP version.
     let alpn: &[&str] = match http {
         true => &["h2", "http/1.1", "istio"],
         false => &[],
@@ -205,7 +206,8 @@ pub fn downstream(view: &View, http: bool) -> core::TransportSocket {
     socket(TLS_SOCKET, &context)
 }
 
-/// The client's end: a server of these names, or else of this namespace. Of which account an endpoint is, it says itself.
+/// Builds the client-side mTLS socket. The server must present one of `names` or, if that is empty, an identity in
+/// `namespace`. Each endpoint's metadata specifies its exact identity.
 pub fn upstream(
     view: &View,
     sni: String,

@@ -1,9 +1,9 @@
-//! Host ownership: the namespaces that may route a host for the clients of other namespaces.
+//! Host ownership: determines which namespaces may route a host for the clients of other namespaces.
 //!
-//! A Service's hosts belong to its namespace ([`mesh`]). A hostname on a gateway ([`gateway`]), and an external host of a
-//! ServiceEntry, belongs to the namespace that claimed it first ([`owners`]). The root namespace may route everything, and
-//! every namespace the requests of its own clients. Ownership is always computed, for [`violations`]; it changes proxy
-//! configuration only where the cluster enforces it.
+//! A Service's hosts belong to its namespace ([`mesh`]). A hostname on a gateway ([`gateway`]) and an external host of
+//! a ServiceEntry belong to the namespace that claimed them first ([`owners`]). The root namespace may route any host,
+//! and every namespace may route the requests of its own clients. Ownership is always computed so that [`violations`]
+//! can be reported, but it affects proxy configuration only if the cluster enforces it.
 
 mod gateway;
 mod mesh;
@@ -28,14 +28,15 @@ use crate::workload::Workload;
 pub use gateway::GatewayOwners;
 pub use mesh::{is_visible, may_capture, may_route, prefers_own_route};
 
-/// Gateways whose owners are cached. There is one for each set of pod labels, and clients outside pods choose their own.
+/// Maximum number of gateways whose owners are cached. There is one entry per set of pod labels, and clients that are
+/// not pods can choose arbitrary labels.
 const MAX_CACHED_GATEWAYS: usize = 256;
 
-/// The cluster's settings, from the annotations of Namespace `kube-system`.
+/// The cluster's host ownership settings, from the annotations of Namespace `kube-system`.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Settings {
     pub is_enforced: bool,
-    /// The namespaces to which an administrator has assigned a host.
+    /// For each host that an administrator has assigned, the namespaces that it is assigned to.
     assigned: BTreeMap<String, BTreeSet<String>>,
 }
 
@@ -71,13 +72,13 @@ impl Source {
 /// The reason why a namespace may not use a host.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DenialReason {
-    /// The host belongs to this object's namespace.
+    /// The host belongs to the namespace of this object.
     OwnedBy(Source),
-    /// The host has the name of a Service in this namespace, which does not exist.
+    /// The host is a Service DNS name in this namespace, but no such Service exists.
     Namespace(String),
     /// An administrator has assigned the host to other namespaces.
     Assigned,
-    /// It includes hosts or addresses of any namespace.
+    /// The claim is so broad that it could include hosts or addresses of any namespace.
     TooBroad,
 }
 
@@ -85,17 +86,17 @@ pub enum DenialReason {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Violation {
     pub offender: Source,
-    /// For messages: `host shop.example.com`, `port 8443`, `address 10.43.0.7`.
+    /// The claimed item, for messages: `host shop.example.com`, `port 8443` or `address 10.43.0.7`.
     pub subject: String,
     pub objection: DenialReason,
-    /// Whether the claim is on a gateway, and not in the sidecars.
+    /// True if the claim applies to a gateway, false if it applies to sidecars.
     pub is_on_gateway: bool,
 }
 
-/// Orders claims, the earliest first: by store revision, and by creation time where revisions are not known.
+/// Sort key for claims, earliest first: the store revision, then the creation time if the revision is unknown.
 type Rank = (u64, Option<Timestamp>);
 
-/// The metadata of an object, as far as its claims depend on it.
+/// The parts of an object's metadata that its claims depend on.
 struct Claimant {
     source: Source,
     created: Rank,
@@ -125,8 +126,8 @@ impl Claimant {
         }
     }
 
-    /// Returns the rank of its claim on a host as the object writes it. `gateway` selects among a route's claims, and
-    /// `port` among a Gateway's.
+    /// Returns the rank of the object's claim on a host, spelled as in the object. `gateway` selects among a route's
+    /// claims, and `port` among a Gateway's.
     fn rank(&self, host: &str, gateway: Option<&str>, port: Option<u32>) -> Rank {
         let all = self.recorded.get(&host.to_ascii_lowercase());
         let matching = all.into_iter().flatten().filter(|(target, listener, _)| {
@@ -151,10 +152,10 @@ fn includes<'a>(namespaces: impl IntoIterator<Item = &'a String>, namespace: &st
     all.any(|it| it == "*" || it == namespace)
 }
 
-/// A gateway's namespace, its labels, and whether it is a pod, which can have named ports.
+/// Cache key of a gateway: its namespace, its labels, and whether it is a pod and can therefore have named ports.
 type GatewayKey = (String, BTreeMap<String, String>, bool);
 
-/// Owners computed since the last change of the objects that they depend on.
+/// Cache of computed owners, cleared when an object that they depend on changes.
 #[derive(Debug, Default)]
 pub struct Cache {
     mesh: OnceLock<mesh::MeshOwners>,
@@ -186,7 +187,8 @@ fn gateway_owners(view: &View, workload: &Workload) -> Arc<GatewayOwners> {
     built
 }
 
-/// Returns the owners that a gateway's configuration has to respect: none unless the cluster enforces ownership.
+/// Returns the owners that a gateway's configuration must respect. Permits everything unless the cluster enforces
+/// ownership.
 pub fn enforced(view: &View, workload: &Workload) -> Arc<GatewayOwners> {
     match view.ownership.is_enforced {
         true => gateway_owners(view, workload),

@@ -1,4 +1,4 @@
-//! Short names for Envoy's messages, and the small ones that are written often.
+//! Short aliases for Envoy's protobuf modules, and constructors for common small messages.
 
 pub use trireme_xds::pb::envoy::config::accesslog::v3 as accesslog;
 pub use trireme_xds::pb::envoy::config::cluster::v3 as cluster;
@@ -35,7 +35,7 @@ pub fn duration(length: impl Into<std::time::Duration>) -> Option<protobuf::Dura
     })
 }
 
-/// Envoy's word for never.
+/// Returns a zero duration, which Envoy interprets as no timeout.
 pub fn no_timeout() -> Option<protobuf::Duration> {
     duration(std::time::Duration::ZERO)
 }
@@ -58,7 +58,7 @@ pub fn address(address: &str, port: u32) -> core::Address {
     }
 }
 
-/// Configuration comes over the stream that is there already.
+/// Returns a config source that uses the existing ADS stream.
 pub fn ads() -> core::ConfigSource {
     core::ConfigSource {
         resource_api_version: core::ApiVersion::V3 as i32,
@@ -70,7 +70,7 @@ pub fn ads() -> core::ConfigSource {
     }
 }
 
-/// A share to a ten-thousandth of a percent.
+/// Converts a percentage to a `FractionalPercent` with a precision of 0.0001%.
 pub fn share(percent: &Percent) -> kind::FractionalPercent {
     kind::FractionalPercent {
         numerator: (percent.value.clamp(0.0, 100.0) * 10_000.0).round() as u32,
@@ -92,7 +92,7 @@ pub fn runtime_share(share: kind::FractionalPercent) -> Option<core::RuntimeFrac
     })
 }
 
-/// `None` for a match that any text meets.
+/// Converts an Istio string match. Returns `None` if it matches every string.
 pub fn string_match(text: &StringMatch) -> Option<matcher::StringMatcher> {
     use matcher::string_matcher::MatchPattern;
     let pattern = match text {
@@ -124,7 +124,7 @@ pub fn regex(text: &str) -> matcher::RegexMatcher {
     }
 }
 
-/// A filter of a connection, with its configuration.
+/// Builds a network filter with a typed configuration.
 pub fn network_filter<M: prost::Message + prost::Name>(name: &str, config: &M) -> listener::Filter {
     listener::Filter {
         name: name.to_owned(),
@@ -134,7 +134,7 @@ pub fn network_filter<M: prost::Message + prost::Name>(name: &str, config: &M) -
     }
 }
 
-/// A filter of HTTP requests, with its configuration.
+/// Builds an HTTP filter with a typed configuration.
 pub fn http_filter<M: prost::Message + prost::Name>(name: &str, config: &M) -> hcm::HttpFilter {
     hcm::HttpFilter {
         name: name.to_owned(),
@@ -164,7 +164,7 @@ pub fn text_match(pattern: matcher::string_matcher::MatchPattern) -> matcher::St
     }
 }
 
-/// Whole, or by the beginning or end that is before or after a `*`; a lone one is anything that is there.
+/// Converts an Istio pattern to a matcher: exact, `prefix*`, `*suffix`, or `*` for any non-empty value.
 pub fn wildcard_match(value: &str) -> matcher::StringMatcher {
     use matcher::string_matcher::MatchPattern;
     text_match(
@@ -177,7 +177,7 @@ pub fn wildcard_match(value: &str) -> matcher::StringMatcher {
     )
 }
 
-/// A regular expression that matches this text alone.
+/// Escapes a string so that, as a regular expression, it matches only itself.
 pub fn escape_regex(text: &str) -> String {
     let mut pattern = String::with_capacity(text.len());
     for ch in text.chars() {
@@ -189,7 +189,7 @@ pub fn escape_regex(text: &str) -> String {
     pattern
 }
 
-/// The same, but that `*` stands for anything.
+/// Converts a pattern in which `*` matches anything to a regular expression.
 pub fn wildcard_regex(text: &str) -> String {
     text.split('*')
         .map(escape_regex)
@@ -197,7 +197,8 @@ pub fn wildcard_regex(text: &str) -> String {
         .join(".*")
 }
 
-/// That the path matches an expression, or does not, whatever query follows it.
+/// Builds a `:path` header matcher for a regular expression, ignoring the query string. If `matches` is false, the
+/// match is inverted.
 pub fn path_header(pattern: &str, matches: bool) -> route::HeaderMatcher {
     let whole = StringMatch::Regex(format!(r"(?:{pattern})(?:\?.*)?"));
     route::HeaderMatcher {
@@ -216,7 +217,7 @@ pub fn inline(text: &str) -> core::DataSource {
     }
 }
 
-/// Changes the configuration of a connection's filter, if it is an `M`.
+/// Modifies the configuration of a network filter if it is of type `M`.
 pub fn edit<M: prost::Message + prost::Name + Default>(
     filter: &mut listener::Filter,
     change: impl FnOnce(&mut M),

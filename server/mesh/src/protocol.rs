@@ -1,4 +1,5 @@
-//! Which protocol a port speaks: what its `appProtocol` says, else its name, else nobody knows and the proxy looks.
+//! Protocol selection for service ports: by `appProtocol`, then by port name, and otherwise by automatic protocol
+//! detection.
 
 use std::fmt;
 
@@ -15,25 +16,26 @@ pub enum Protocol {
     Redis,
     Mysql,
     Udp,
-    /// Not said: detected from the first bytes.
+    /// Not declared. The protocol is detected from the first bytes of each connection.
     Auto,
 }
 
-/// What a listener does with a protocol.
+/// How a listener handles a protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Treatment {
     Http,
     Tcp,
     Auto,
-    /// The mesh leaves it alone.
+    /// The traffic is not proxied.
     None,
 }
 
-/// Ports of protocols whose server speaks first: looking at them would stall both sides (SMTP, DNS, MySQL, MongoDB).
+/// Well-known ports of server-first protocols (SMTP, DNS, MySQL, MongoDB), on which protocol detection would stall the
+/// connection.
 pub const SERVER_FIRST_PORTS: [u32; 4] = [25, 53, 3306, 27017];
 
 impl Protocol {
-    /// Reads Istio's spelling in any case; anything else is unknown.
+    /// Parses an Istio protocol name, ignoring case. Unknown names yield `Auto`.
     pub fn parse(text: &str) -> Protocol {
         match text.to_ascii_lowercase().as_str() {
             "http" | "http_proxy" => Protocol::Http,
@@ -51,7 +53,7 @@ impl Protocol {
         }
     }
 
-    /// Of a port of a Kubernetes Service.
+    /// Returns the protocol of a Kubernetes Service port.
     pub fn from_service_port(
         number: u32,
         name: &str,
@@ -96,12 +98,12 @@ impl Protocol {
         matches!(self.treatment(), Treatment::Http | Treatment::Auto)
     }
 
-    /// Spoken to the upstream over HTTP/2 from the first byte.
+    /// Returns true if upstream connections use HTTP/2 with prior knowledge.
     pub fn is_http2(self) -> bool {
         matches!(self, Protocol::Http2 | Protocol::Grpc | Protocol::GrpcWeb)
     }
 
-    /// Told apart by the name that the client asks for in its handshake.
+    /// Returns true if the protocol is TLS-based, so that connections can be routed by SNI.
     pub fn is_tls(self) -> bool {
         matches!(self, Protocol::Https | Protocol::Tls)
     }

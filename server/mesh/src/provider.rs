@@ -1,4 +1,4 @@
-//! How a proxy reaches one of the mesh's extension providers.
+//! Resolves the mesh's extension providers to the clusters that proxies call.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use crate::service::Service;
 use crate::view::View;
 use crate::workload::Role;
 
-/// A provider whose service is there.
+/// The service and port of an extension provider.
 pub struct ProviderService<'a> {
     pub service: &'a Arc<Service>,
     port: u32,
@@ -23,7 +23,7 @@ impl<'a> ProviderService<'a> {
         let (host, port) = provider.service()?;
         let root = &view.mesh.root_namespace;
         let named = view.registry.for_host(host).iter();
-        // The mesh's options may name the namespace; otherwise only the host's owner can provide it.
+        // Unless MeshConfig names the provider's namespace, only the host's owner may supply the service.
         let mut named = named.filter(|it| {
             provider.namespace().is_some() || ownership::is_visible(view, it, root, Role::Router)
         });

@@ -1,4 +1,4 @@
-//! One resource as it goes over the wire, and which of them a proxy asks for.
+//! Encoded xDS resources and subscriptions to them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -6,8 +6,8 @@ use std::sync::Arc;
 use prost::{Message, Name};
 use trireme_xds::pb::google::protobuf::Any;
 
-/// A named resource, its encoded form and a digest of that: two of the same name and version are the same bytes, on
-/// every server.
+/// An encoded xDS resource. The version is a digest of the encoding, so resources with the same name and version are
+/// identical on every server.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Resource {
     pub name: String,
@@ -26,10 +26,10 @@ impl Resource {
     }
 }
 
-/// What a proxy asks for of one kind.
+/// The resources of one type that a proxy subscribes to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Subscription {
-    /// Everything that is for this workload (listeners and clusters).
+    /// Wildcard subscription to all resources for the workload, as used for listeners and clusters.
     All,
     Names(BTreeSet<String>),
 }

@@ -1,4 +1,4 @@
-//! Route configurations: which requests of a listener's port go where.
+//! Generates the outbound route configurations (RDS) of sidecars.
 
 mod action;
 mod matching;
@@ -24,12 +24,13 @@ pub use action::{
 };
 pub use matching::{header, is_catch_all, match_any, route_match};
 
-/// Istio's bound for the body of a direct response.
+/// Istio's size limit for the body of a direct response.
 const DIRECT_RESPONSE_MAX_BYTES: u32 = 1024 * 1024;
-/// The only port on which hosts that no service has are routed: clients reach them by their names in DNS.
+/// The only port on which VirtualService hosts that match no service are routed. Clients resolve such hosts through
+/// DNS.
 const UNREGISTERED_HOSTS_PORT: u32 = 80;
 
-/// Route names of services whose protocol is detected: `HOST:PORT`; of all others the port.
+/// Parses a route configuration name: `HOST:PORT` for a service that uses protocol detection, otherwise `PORT`.
 pub fn parse_name(name: &str) -> Option<(Option<&str>, u32)> {
     match name.rsplit_once(':') {
         Some((host, port)) => Some((Some(host), port.parse().ok()?)),
@@ -37,16 +38,16 @@ pub fn parse_name(name: &str) -> Option<(Option<&str>, u32)> {
     }
 }
 
-/// Hosts that share their routes.
+/// Hosts that share the same routes.
 struct Group {
     services: Vec<(Arc<Service>, Port)>,
-    /// Of a VirtualService, and no service's.
+    /// VirtualService hosts that match no service.
     hosts: Vec<String>,
     routes: Vec<pb::Route>,
     reference: Option<String>,
 }
 
-/// The outbound routes of a sidecar, by the name that a listener gives. One that is unknown is empty.
+/// Builds the named outbound route configuration of a sidecar. An unknown name yields an empty configuration.
 pub fn outbound(
     view: &View,
     scope: &Scope,
@@ -72,7 +73,7 @@ pub fn outbound(
     configuration
 }
 
-/// The virtual host of one service's port, under all its names with and without the port.
+/// Returns the virtual host for one service port, with all of the service's names, with and without the port.
 pub fn service_virtual_hosts(
     view: &View,
     scope: &Scope,
@@ -90,7 +91,7 @@ pub fn service_virtual_hosts(
     hosts
 }
 
-/// What every route configuration has.
+/// Builds a route configuration with the settings that all of them share.
 pub fn configuration(name: &str, hosts: Vec<pb::VirtualHost>) -> pb::RouteConfiguration {
     pb::RouteConfiguration {
         name: name.to_owned(),
@@ -153,8 +154,8 @@ fn virtual_hosts(
     hosts
 }
 
-/// The hosts of a port with their routes: those that a VirtualService speaks of first, the oldest before the others,
-/// then the rest with a route of their own.
+/// Groups the hosts on a port by their routes: first those with a VirtualService, oldest first, then the others with a
+/// default route.
 fn groups(
     view: &View,
     scope: &Scope,
@@ -163,7 +164,7 @@ fn groups(
     port: u32,
     only: Option<&str>,
 ) -> Vec<Group> {
-    // Ports of explicit listeners that stand for an HTTP proxy take in every service.
+    // An egress listener with an explicit port also includes services whose only port has another number.
     let on_port: BTreeMap<&str, (&Arc<Service>, &Port)> = egress
         .services
         .values()
@@ -250,8 +251,8 @@ fn groups(
     groups
 }
 
-/// For each host the VirtualService that counts: one that names it before one that means it by a wildcard, the more
-/// specific wildcard before the less, the older before the younger. Host ownership goes before all of that.
+/// Selects the VirtualService for each host: an exact match before a wildcard, a more specific wildcard before a
+/// broader one, and older before newer. Host ownership takes precedence over all of these.
 fn choose<'a>(
     view: &View,
     client: &str,
@@ -300,7 +301,7 @@ fn choose<'a>(
         .collect()
 }
 
-/// All the names under which a workload's clients call a service.
+/// Returns all names by which the workload can address a service.
 fn domains_of(scope: &Scope, service: &Service, workload: &Workload) -> Vec<String> {
     let mut names = vec![service.host.clone()];
     names.extend(host::aliases(&service.host, &workload.namespace));
@@ -310,7 +311,7 @@ fn domains_of(scope: &Scope, service: &Service, workload: &Workload) -> Vec<Stri
         names.extend(host::aliases(&alias.host, &workload.namespace));
     }
     if service.is_headless() && service.origin == Origin::Kubernetes {
-        // Pods of a StatefulSet are called by names below it.
+        // The pods of a StatefulSet are addressed as subdomains of the headless Service.
         let below: Vec<String> = names.iter().map(|name| format!("*.{name}")).collect();
         names.extend(below);
     }
@@ -322,10 +323,10 @@ fn domains_of(scope: &Scope, service: &Service, workload: &Workload) -> Vec<Stri
     names
 }
 
-/// Domains that are taken: Envoy refuses a configuration in which two virtual hosts have one.
+/// Tracks the domains in use, because Envoy rejects a configuration in which two virtual hosts share a domain.
 struct Domains {
     taken: BTreeSet<String>,
-    /// Full names, which no other host may have as an alias.
+    /// Fully qualified service names, which no other host may use as an alias.
     full: BTreeSet<String>,
 }
 
@@ -347,7 +348,7 @@ impl Domains {
     }
 }
 
-/// What happens to requests for hosts that nobody knows.
+/// Builds the catch-all virtual host for unknown hosts, according to the outbound traffic policy.
 fn catch_all(scope: &Scope, port: u32) -> pb::VirtualHost {
     let (name, action) = match scope.allow_any {
         true => {
@@ -388,7 +389,7 @@ fn catch_all(scope: &Scope, port: u32) -> pb::VirtualHost {
     }
 }
 
-/// Where to what nobody knows is sent that came to this port.
+/// Returns the cluster for traffic to unknown destinations on this port.
 pub fn fallthrough(scope: &Scope, port: u32) -> String {
     match &scope.egress_proxy {
         _ if !scope.allow_any => BLACK_HOLE.to_owned(),

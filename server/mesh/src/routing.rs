@@ -1,4 +1,4 @@
-//! VirtualServices made ready: names in full, delegates in place, the oldest first.
+//! Preprocessed VirtualServices: names are fully qualified, delegates are inlined, and objects are sorted oldest first.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,27 +12,27 @@ use crate::reference;
 use crate::service::Visibility;
 use crate::view::View;
 
-/// The word for every sidecar among a VirtualService's gateways.
+/// The reserved gateway name that stands for all sidecars.
 pub const MESH_GATEWAY: &str = "mesh";
 
-/// A VirtualService as configuration is made from it.
+/// A preprocessed VirtualService, from which configuration is generated.
 #[derive(Debug, Clone)]
 pub struct Routing {
     pub key: ObjectKey,
     pub created: Option<Timestamp>,
-    /// In full, lower case.
+    /// Fully qualified, lowercase hosts.
     pub hosts: Vec<String>,
-    /// `mesh` or `namespace/name`.
+    /// The gateways that it is bound to: `mesh` or `namespace/name`.
     pub gateways: Vec<String>,
     pub visibility: Visibility,
-    /// Every host in it in full, no delegates left.
+    /// The spec, with fully qualified destinations and with delegates inlined.
     pub spec: istio::VirtualServiceSpec,
-    /// How metadata names it.
+    /// The xDS metadata reference to the VirtualService.
     pub reference: String,
 }
 
 impl Routing {
-    /// The hosts of every destination in it.
+    /// Returns all destinations of the VirtualService, including mirrors.
     pub fn destinations(&self) -> impl Iterator<Item = &istio::Destination> {
         let http = self.spec.http.iter().flat_map(|route| {
             let routes = route.route.iter().map(|it| &it.destination);
@@ -49,13 +49,13 @@ impl Routing {
     }
 }
 
-/// See the module's page.
+/// Index of all preprocessed VirtualServices.
 #[derive(Debug, Default)]
 pub struct RoutingIndex {
-    /// All with hosts, the oldest first.
+    /// All VirtualServices that have hosts, oldest first.
     all: Vec<Arc<Routing>>,
     by_gateway: BTreeMap<String, Vec<Arc<Routing>>>,
-    /// Some look at their clients' labels, so that two pods of one namespace may get different routes.
+    /// True if some route matches on source labels, so that pods in the same namespace may get different routes.
     pub uses_source_labels: bool,
 }
 
@@ -84,7 +84,7 @@ impl RoutingIndex {
         &self.all
     }
 
-    /// Those bound to a gateway (`mesh`, `namespace/name`), the oldest first.
+    /// Returns the VirtualServices bound to a gateway (`mesh` or `namespace/name`), oldest first.
     pub fn for_gateway(&self, gateway: &str) -> &[Arc<Routing>] {
         self.by_gateway.get(gateway).map_or(&[], Vec::as_slice)
     }
@@ -150,7 +150,7 @@ fn preprocess(view: &View, object: &istio::VirtualService) -> Routing {
     }
 }
 
-/// `name` is a Gateway beside the VirtualService.
+/// Qualifies short gateway names with the VirtualService's namespace.
 pub(crate) fn qualify_gateways(gateways: &mut [String], namespace: &str) {
     for gateway in gateways {
         if gateway != MESH_GATEWAY && !gateway.contains('/') {
@@ -184,8 +184,8 @@ fn qualify_http_route(route: &mut HttpRoute, namespace: &str) {
     }
 }
 
-/// The routes of a delegate, each narrowed by the matches of the route that delegates. A delegate that is not there,
-/// is not shown to this namespace or delegates itself gives none.
+/// Returns a delegate's routes, each narrowed by the matches of the delegating route. Returns none if the delegate does
+/// not exist or is not exported to this namespace. Nested delegation is ignored.
 fn delegated(
     view: &View,
     namespace: &str,
@@ -224,7 +224,7 @@ fn delegated(
                 });
                 let narrowed: Vec<HttpMatchRequest> = pairs.collect();
                 if narrowed.is_empty() {
-                    // Nothing can meet both.
+                    // No request can satisfy both matches.
                     continue;
                 }
                 narrowed
@@ -241,7 +241,7 @@ fn delegated(
     routes
 }
 
-/// What the delegate leaves out, the route that delegates says.
+/// Fills in the settings that a delegate's route omits from the delegating route.
 fn inherit(route: &mut HttpRoute, root: &HttpRoute) {
     route.rewrite = route.rewrite.take().or_else(|| root.rewrite.clone());
     route.timeout = route.timeout.or(root.timeout);
@@ -282,7 +282,7 @@ fn inherit(route: &mut HttpRoute, root: &HttpRoute) {
     }
 }
 
-/// The match that both of two hold for; `None` where they contradict each other.
+/// Returns the intersection of two matches, or `None` if they conflict.
 fn intersect(outer: &HttpMatchRequest, inner: &HttpMatchRequest) -> Option<HttpMatchRequest> {
     fn either<T: Clone>(outer: &Option<T>, inner: &Option<T>) -> Option<Option<T>> {
         match (outer, inner) {
@@ -306,7 +306,7 @@ fn intersect(outer: &HttpMatchRequest, inner: &HttpMatchRequest) -> Option<HttpM
         Some(all)
     }
     let uri = match (&outer.uri, &inner.uri) {
-        // A delegate's path below the prefix that delegates to it.
+        // The delegate's path must be under the delegating prefix.
         (Some(istio::StringMatch::Prefix(outer)), Some(uri)) => match uri {
             istio::StringMatch::Prefix(text) | istio::StringMatch::Exact(text)
                 if text.starts_with(outer.as_str()) =>

@@ -1,4 +1,4 @@
-//! DestinationRules made ready: those of one host put together, and which of them holds for whom.
+//! Preprocessed DestinationRules: merges the rules for each host and selects the one that applies to a client.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,19 +11,19 @@ use crate::reference;
 use crate::service::{Service, Visibility};
 use crate::view::View;
 
-/// The DestinationRules of one namespace for one host, the oldest first: its policy is the first that gives one,
-/// subsets are gathered.
+/// The merged DestinationRules of one namespace for one host. The oldest rule that has a traffic policy supplies it,
+/// and subsets are combined.
 #[derive(Debug, Clone)]
 pub struct Rule {
     pub keys: Vec<ObjectKey>,
     pub host: String,
     pub namespace: String,
     pub visibility: Visibility,
-    /// Of the client; empty means all.
+    /// The workload selector for clients. Empty selects all clients.
     pub selector: BTreeMap<String, String>,
     pub policy: Option<TrafficPolicy>,
     pub subsets: Vec<Subset>,
-    /// How metadata names it.
+    /// The xDS metadata reference to the oldest of the DestinationRules.
     pub reference: String,
 }
 
@@ -32,7 +32,7 @@ impl Rule {
         self.subsets.iter().find(|subset| subset.name == name)
     }
 
-    /// The policy of a port, for a subset or the whole service.
+    /// Returns the effective traffic policy for a port of a subset, or of the whole service.
     pub fn policy(&self, port: u32, subset: Option<&Subset>) -> TrafficPolicy {
         let mut policy = port_policy(self.policy.as_ref(), port);
         if let Some(own) = subset.and_then(|subset| subset.traffic_policy.as_ref()) {
@@ -42,7 +42,8 @@ impl Rule {
     }
 }
 
-/// A port that is named takes nothing of the four from the rest.
+/// Returns the policy for a port. Port-level settings replace the load balancer, connection pool, outlier detection and
+/// TLS settings, without inheriting any of them.
 fn port_policy(policy: Option<&TrafficPolicy>, port: u32) -> TrafficPolicy {
     let mut policy = policy.cloned().unwrap_or_default();
     if let Some(own) = port_settings(&policy, port).cloned() {
@@ -64,7 +65,7 @@ fn replace_port_settings(policy: &mut TrafficPolicy, own: PortTrafficPolicy) {
     policy.tls = own.tls;
 }
 
-/// What a subset says goes before what the rule says.
+/// Overrides the rule's policy with the settings of a subset.
 fn overlay(policy: &mut TrafficPolicy, subset: &TrafficPolicy, port: u32) {
     fn or<T: Clone>(under: &mut Option<T>, over: &Option<T>) {
         if over.is_some() {
@@ -83,11 +84,11 @@ fn overlay(policy: &mut TrafficPolicy, subset: &TrafficPolicy, port: u32) {
     }
 }
 
-/// See the module's page.
+/// Index of all merged DestinationRules.
 #[derive(Debug, Default)]
 pub struct RuleIndex {
     exact: BTreeMap<(String, String), Vec<Arc<Rule>>>,
-    /// For each namespace, the most specific first.
+    /// Rules with wildcard hosts by namespace, most specific first.
     wildcards: BTreeMap<String, Vec<Arc<Rule>>>,
     pub uses_workload_selector: bool,
 }
@@ -160,7 +161,7 @@ impl RuleIndex {
             ..RuleIndex::default()
         };
         for ((namespace, host), mut rules) in merged {
-            // One that selects its clients goes before one that does not.
+            // A rule with a workload selector takes precedence over one without.
             rules.sort_by_key(|rule| rule.selector.is_empty());
             let rules: Vec<Arc<Rule>> = rules.into_iter().map(Arc::new).collect();
             match host::is_wildcard(&host) {
@@ -174,8 +175,8 @@ impl RuleIndex {
         index
     }
 
-    /// The rule for a service's host as a client sees it: its own namespace's, else the service's, else the root's;
-    /// within one the most specific.
+    /// Returns the rule that applies to a service for a client. Searches the client's namespace, then the service's,
+    /// then the root namespace, and picks the most specific host in the first that has a match.
     pub fn find(
         &self,
         service: &Service,
@@ -190,7 +191,7 @@ impl RuleIndex {
             }
             tried.push(namespace);
             let applies = |rule: &&Arc<Rule>| {
-                // A selector means workloads of the rule's own namespace.
+                // A workload selector applies only to clients in the rule's own namespace.
                 let selected = rule.selector.is_empty()
                     || (namespace == client_namespace
                         && crate::view::selects(&rule.selector, client_labels));

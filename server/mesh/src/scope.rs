@@ -1,5 +1,5 @@
-//! What a workload sees: its services and rules, narrowed by a Sidecar. Workloads that see the same share one scope,
-//! and with it everything made from it.
+//! Sidecar scopes: the services and rules that are visible to a workload, as narrowed by its Sidecar resource.
+//! Workloads with the same visibility share one scope and all configuration generated from it.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -20,29 +20,30 @@ use crate::service::{Resolution, Service};
 use crate::view::{View, selects};
 use crate::workload::{Role, Workload};
 
-/// Things that a scope keeps: clients may ask for routes by any name, and a mesh has fewer ports and detected services
-/// than this. What is beyond is made again when asked for.
+/// Maximum number of cached results per scope. Clients can request routes by any name, and a mesh has fewer ports and
+/// auto-detected services than this. Further results are regenerated on each request.
 const MAX_CACHED_RESULTS: usize = 16_384;
 
-/// What tells scopes apart.
+/// The properties of a workload that determine its scope.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ScopeKey {
     pub role: Role,
     pub namespace: String,
     pub sidecar: Option<ObjectKey>,
-    /// Empty unless some object looks at them.
+    /// The workload's labels. Empty unless some configuration depends on labels.
     pub labels: BTreeMap<String, String>,
     pub families: IpFamilies,
-    /// A client outside a pod describes itself, so nothing that is generated for it is reused for pods.
+    /// True if the workload is a pod. Other clients describe themselves, so configuration generated for them is never
+    /// reused for pods.
     pub is_pod: bool,
 }
 
-/// One of a Sidecar's egress listeners, or the one that stands for all.
+/// An egress listener of a Sidecar, or the default one for all ports.
 #[derive(Debug)]
 pub struct Egress {
     pub port: Option<EgressPort>,
     pub bind: String,
-    /// The application connects to the listener itself: nothing is intercepted.
+    /// True if the application connects to the listener directly, without interception.
     pub bound: bool,
     pub services: BTreeMap<String, Arc<Service>>,
     pub routings: Vec<Arc<Routing>>,
@@ -55,23 +56,23 @@ pub struct EgressPort {
     pub protocol: Protocol,
 }
 
-/// See the module's page.
+/// The services and rules that are visible to a workload, with a cache of the configuration generated from them.
 #[derive(Debug)]
 pub struct Scope {
     pub key: ScopeKey,
     pub egress: Vec<Egress>,
-    /// All of them together, and those that their routes lead to.
+    /// The services of all egress listeners, and those that their routes point to.
     pub services: Arc<BTreeMap<String, Arc<Service>>>,
-    /// Another wherever the workload sees other services than before.
+    /// Changes whenever the set of visible services changes.
     pub version: ScopeVersion,
-    /// Services that are other names of one, by its host.
+    /// ExternalName Services, keyed by the host that they point to.
     pub aliases: BTreeMap<String, Vec<Arc<Service>>>,
     pub rules: BTreeMap<String, Arc<Rule>>,
     pub allow_any: bool,
-    /// Where traffic to the unknown goes instead of straight out.
+    /// If set, traffic to unknown destinations goes to this egress proxy instead of being passed through.
     pub egress_proxy: Option<istio::Destination>,
     pub sidecar: Option<Arc<istio::Sidecar>>,
-    /// What was made for this scope, by what it is and its name.
+    /// Resources generated for this scope, cached by category and name.
     pub(crate) generated: Mutex<BTreeMap<(CacheSlot, String), Vec<Resource>>>,
 }
 
@@ -85,7 +86,7 @@ pub(crate) enum CacheSlot {
 }
 
 impl Scope {
-    /// A gateway's that sees nothing, in which an object is tried by itself.
+    /// Returns an empty gateway scope, used to validate an object in isolation.
     pub(crate) fn empty() -> Scope {
         Scope {
             key: ScopeKey {
@@ -116,7 +117,7 @@ impl Scope {
         self.services.get(host)
     }
 
-    /// The egress listener that stands for every port that no other names.
+    /// Returns the egress listener for all ports that no other egress listener declares.
     pub fn catch_all(&self) -> Option<&Egress> {
         self.egress.iter().find(|egress| egress.port.is_none())
     }
@@ -128,7 +129,7 @@ impl Scope {
             .or_else(|| self.catch_all())
     }
 
-    /// Makes something once for all workloads of the scope.
+    /// Returns cached resources, generating them once for all workloads in the scope.
     pub(crate) fn cached(
         &self,
         slot: CacheSlot,
@@ -163,7 +164,7 @@ impl Scope {
             || routings.uses_source_labels
             || rules.uses_workload_selector
             || view.telemetries.values().any(|it| crate::telemetry::is_workload_scoped(it))
-            // Spans say whose they are.
+            // Spans carry a service name that is derived from the labels.
             || view.mesh.extension_providers.iter().any(|it| it.opentelemetry.is_some())
             || filters
                 .clone()
@@ -234,7 +235,8 @@ impl Scope {
                 egress
             }
         };
-        // Whatever a namespace sees or says of their hosts: its proxies ask the mesh's providers.
+        // Always include the extension providers, regardless of the namespace's visibility or its own definitions of
+        // their hosts.
         let providers = view.mesh.extension_providers.iter();
         for provider in providers.filter_map(|it| ProviderService::of(view, it)) {
             services.insert(provider.service.host.clone(), provider.service.clone());
@@ -279,7 +281,7 @@ impl Scope {
     }
 }
 
-/// All that a namespace sees: most Sidecars name a few of it, and nobody looks at the rest.
+/// The services that are visible in a namespace, evaluated lazily because most Sidecars name only a few of them.
 #[derive(Clone, Copy)]
 struct Visible<'a> {
     view: &'a View,
@@ -309,7 +311,8 @@ impl<'a> Visible<'a> {
     }
 }
 
-/// What a gateway's routes lead to, and what its rate limits ask: it has no use for the rest of the mesh.
+/// Returns the services that a gateway's routes and rate limit filters refer to. A gateway does not need the rest of
+/// the mesh.
 fn gateway_destinations(
     view: &View,
     routings: &RoutingIndex,
@@ -342,8 +345,8 @@ fn gateway_destinations(
     services
 }
 
-/// The Sidecar that holds for a workload: one of its namespace that selects it, else one of its namespace without a
-/// selector, else the root namespace's without one; of several the oldest.
+/// Returns the Sidecar that applies to a workload: one in its namespace that selects it, or else one in its namespace
+/// without a selector, or else one in the root namespace without a selector. At each level the oldest wins.
 pub fn sidecar_of<'a>(view: &'a View, workload: &Workload) -> Option<&'a Arc<istio::Sidecar>> {
     if workload.role == Role::Router {
         return None;
@@ -400,7 +403,7 @@ fn narrowed(
     };
     let mut services = BTreeMap::new();
     let mut pick = |name: &String, service: &Arc<Service>| {
-        // Another namespace's service of that name may be the one that is asked for.
+        // The pattern may select a service with the same host in another namespace.
         let candidates = view.registry.for_host(name).iter();
         let picked = [service].into_iter().chain(candidates);
         let mut picked = picked.filter(|it| {
@@ -415,7 +418,7 @@ fn narrowed(
             pick(name, service);
         }
     } else {
-        // Named one by one: there is no need to look at all the others.
+        // Without wildcards, look up each host instead of scanning all services.
         for (_, name) in &patterns {
             if let Some(service) = visible.get(name) {
                 pick(name, service);

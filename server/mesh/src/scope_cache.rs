@@ -1,4 +1,4 @@
-//! Scopes that were built, and whether one that was built anew sees other services than the one before.
+//! Cache of built scopes. Also detects whether a rebuilt scope has different services from its predecessor.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,12 +6,12 @@ use std::sync::Arc;
 use crate::scope::{Scope, ScopeKey};
 use crate::service::Service;
 
-/// Tells apart what a scope's services were at different times: equal as long as they are the same.
+/// Version of a scope's set of services. It stays the same as long as the services do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ScopeVersion(u64);
 
-/// What each kind of workload saw last. A route may lead to a service that was not seen before, and then everything is
-/// made anew; most changes of routes lead nowhere new, and only routes are.
+/// The last set of services for each scope key. If a route change makes a new service visible, all resource types must
+/// be regenerated. Most route changes do not, and then only routes are regenerated.
 #[derive(Debug, Default)]
 pub(crate) struct ScopeVersions {
     last: BTreeMap<ScopeKey, (ScopeVersion, Arc<BTreeMap<String, Arc<Service>>>)>,
@@ -19,7 +19,7 @@ pub(crate) struct ScopeVersions {
 }
 
 impl ScopeVersions {
-    /// Gives a scope that was built anew its sight.
+    /// Assigns a version to a rebuilt scope, reusing the previous version if its services are unchanged.
     fn assign(&mut self, scope: &mut Scope) {
         if let Some((version, services)) = self.last.get(&scope.key) {
             let mut pairs = services.iter().zip(scope.services.iter());
@@ -42,11 +42,11 @@ impl ScopeVersions {
     }
 }
 
-/// Scopes that are kept between two changes of objects, and whose sight is remembered: one a namespace, or where some
-/// object looks at labels one a Deployment, of as many as a large cluster has.
+/// Maximum number of cached scopes and of remembered versions. Sized for a large cluster, with one scope per namespace
+/// or, if some configuration depends on labels, one per Deployment.
 const MAX_CACHED_SCOPES: usize = 1_024;
 
-/// The scopes that were built since the last change of what they are built from.
+/// The scopes built since their inputs last changed.
 #[derive(Debug, Default)]
 pub(crate) struct ScopeCache {
     built: BTreeMap<ScopeKey, Arc<Scope>>,
@@ -58,7 +58,7 @@ impl ScopeCache {
         self.built.get(key).cloned()
     }
 
-    /// Keeps what was built, unless another was faster.
+    /// Caches and returns a scope. If another thread cached the same key first, returns that scope instead.
     pub fn insert(&mut self, mut scope: Scope) -> Arc<Scope> {
         if let Some(cached) = self.get(&scope.key) {
             return cached;
@@ -72,7 +72,7 @@ impl ScopeCache {
         scope
     }
 
-    /// They have to be built anew.
+    /// Evicts all scopes so that they are rebuilt. Their versions are retained.
     pub fn clear(&mut self) {
         self.built.clear();
     }

@@ -1,4 +1,4 @@
-//! Certificates that a workload may ask for: those which its own configuration names, and no others.
+//! Secret discovery (SDS). A workload can request only the certificates that its own configuration refers to.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,19 +12,20 @@ use crate::scope::Scope;
 use crate::view::{Credential, View};
 use crate::workload::{Role, Workload};
 
-/// What a Secret with authorities alone is called beside the one with the certificate.
+/// Suffix of the Secret that holds the CA bundle for the certificate Secret of the same base name.
 pub const CA_SECRET_SUFFIX: &str = "-cacert";
 
 /// The authenticated client of an xDS stream.
 pub struct Requester<'a> {
-    /// Its token is bound to the workload's pod. Otherwise its labels and role are only its own claims.
+    /// True if the client's token is bound to the workload's pod. Otherwise its labels and role are self-reported.
     pub is_pod: bool,
-    /// Returns whether RBAC lets it `get` a Secret.
+    /// Returns true if RBAC allows the client to `get` a Secret.
     pub may_read: &'a dyn Fn(&ObjectKey) -> bool,
 }
 
-/// The Secrets lie in the workload's own namespace, and for Ingresses beside them. A private key goes to a requester that
-/// may read its Secret, or to the gateway pod that serves it.
+/// Returns the subscribed secrets that the requester may have. They come from the workload's namespace or, for an
+/// Ingress, from the Ingress's namespace. A private key is sent only to a requester that may read its Secret, or to the
+/// gateway pod that serves it.
 pub fn secrets(
     view: &View,
     scope: &Scope,
@@ -35,7 +36,8 @@ pub fn secrets(
     let pod = view.pods.get(&workload.key()).filter(|_| requester.is_pod);
     let is_router = workload.role == Role::Router;
     let is_gateway = is_router && pod.is_some_and(|it| it.gateway);
-    // A pod with another proxy, such as a stock Envoy, counts where its own namespace has chosen it as a gateway.
+    // A pod that runs another proxy, such as stock Envoy, counts as a gateway if a Gateway in its own namespace selects
+    // it.
     let can_be_gateway = is_gateway || (is_router && pod.is_some_and(|it| !it.sidecar));
     let servers = match is_router {
         true => gateway::servers(view, workload)
@@ -44,7 +46,7 @@ pub fn secrets(
             .collect(),
         false => Vec::new(),
     };
-    // Whether the requester serves the Secret of each name.
+    // For each referenced name, whether the requester is a gateway that serves that Secret.
     let mut referenced: BTreeMap<&str, bool> = BTreeMap::new();
     for server in &servers {
         let key = &server.source.key;
@@ -69,7 +71,7 @@ pub fn secrets(
             if names.contains(&name)
                 && let Some((key, secret)) = find(view, &workload.namespace, &name, &plain)
             {
-                // A CA bundle contains no key.
+                // A CA bundle contains no private key.
                 let is_public = pod.is_some() && plain.ends_with(CA_SECRET_SUFFIX);
                 if is_served || is_public || (requester.may_read)(&key) {
                     local.insert(name.clone(), Resource::new(name, &secret));
@@ -110,7 +112,7 @@ pub fn secrets(
     local.chain(certificates).chain(root_ca).collect()
 }
 
-/// A workload's own certificate, in PEM. The key is empty where the workload has made it.
+/// Builds the secret for a workload's own PEM certificate. The private key is empty if the workload generated it.
 pub fn workload_certificate(certificate: &[u8], private_key: &[u8]) -> Resource {
     let secret = tls::Secret {
         name: mtls::WORKLOAD_CERT_SECRET.to_owned(),
@@ -147,7 +149,7 @@ fn client_credentials<'a>(scope: &'a Scope, workload: &Workload) -> BTreeSet<&'a
     names
 }
 
-/// Returns the resource of a name, and the Secret that it comes from.
+/// Returns the source Secret and the SDS secret for a resource name.
 fn find(view: &View, namespace: &str, name: &str, plain: &str) -> Option<(ObjectKey, tls::Secret)> {
     use tls::secret::Type;
     let of = |name: &str| {

@@ -1,4 +1,4 @@
-//! A service as the mesh sees it, whether Kubernetes or a ServiceEntry speaks of it.
+//! The mesh's model of a service, built from a Kubernetes Service or a ServiceEntry.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,22 +12,22 @@ use crate::host;
 use crate::ip_family::IpFamily;
 use crate::protocol::Protocol;
 
-/// The address of a service that has none: anything on its port.
+/// The wildcard address, used for a service without a virtual IP. It matches any destination on the service's port.
 pub const ANY_ADDRESS: &str = "0.0.0.0";
 const EXPORT_TO_ANNOTATION: &str = "networking.istio.io/exportTo";
 
-/// How a proxy finds the endpoints of a service.
+/// How a proxy discovers the endpoints of a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Resolution {
-    /// The control plane names them.
+    /// The control plane sends the endpoints over EDS.
     Endpoints,
-    /// The proxy asks DNS, and uses every answer.
+    /// The proxy resolves DNS and uses all returned addresses.
     Dns,
-    /// The proxy asks DNS, and uses the first answer.
+    /// The proxy resolves DNS and uses the first returned address.
     DnsRoundRobin,
-    /// The client has chosen the address.
+    /// The proxy connects to the original destination address.
     Passthrough,
-    /// Another name of a service.
+    /// The service is an ExternalName alias of another host.
     Alias,
 }
 
@@ -37,18 +37,18 @@ pub enum Origin {
     ServiceEntry,
 }
 
-/// In which namespaces something is seen.
+/// The namespaces that an object is exported to.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum Visibility {
     #[default]
     Everywhere,
-    /// `~`
+    /// Not exported to any namespace (`~`).
     Nowhere,
     In(BTreeSet<String>),
 }
 
 impl Visibility {
-    /// Reads `exportTo` of an object of `namespace`.
+    /// Parses the `exportTo` list of an object in `namespace`.
     pub fn read<'a>(export_to: impl IntoIterator<Item = &'a str>, namespace: &str) -> Visibility {
         let mut namespaces = BTreeSet::new();
         let mut nowhere = false;
@@ -91,34 +91,34 @@ pub struct Port {
     pub target: TargetPort,
 }
 
-/// See the module's page.
+/// A service in the mesh, with a single hostname.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Service {
-    /// Lower case.
+    /// The hostname, in lowercase.
     pub host: String,
     pub namespace: String,
     pub name: String,
     pub origin: Origin,
-    /// The object that it comes from.
+    /// The Service or ServiceEntry that defines it.
     pub source: ObjectKey,
     pub created: Option<Timestamp>,
     pub ports: Vec<Port>,
-    /// Virtual addresses, possibly ranges; empty for a service without.
+    /// Virtual IPs or CIDRs. Empty if the service has none.
     pub addresses: Vec<String>,
-    /// Of a Kubernetes Service that is no alias: those of its addresses and endpoints.
+    /// The IP families of a Kubernetes Service's addresses and endpoints. Empty for aliases and ServiceEntries.
     pub families: Vec<IpFamily>,
     pub resolution: Resolution,
     pub mesh_external: bool,
     pub visibility: Visibility,
-    /// It says itself where it is seen; else the mesh's options do.
+    /// True if the object sets `exportTo` itself. Otherwise the MeshConfig default applies.
     pub has_export_to: bool,
     pub selector: BTreeMap<String, String>,
-    /// What an alias stands for.
+    /// The target host of an ExternalName Service.
     pub external_name: String,
     pub publish_not_ready: bool,
-    /// Clients get endpoints of their own node alone.
+    /// True if clients get only the endpoints on their own node.
     pub node_local: bool,
-    /// Endpoints written into the ServiceEntry itself.
+    /// Endpoints defined inline in the ServiceEntry.
     pub endpoints: Vec<istio::WorkloadEntrySpec>,
     pub subject_alt_names: Vec<String>,
 }
@@ -128,26 +128,26 @@ impl Service {
         self.ports.iter().find(|port| port.number == number)
     }
 
-    /// Where connections to it are addressed.
+    /// Returns the service's primary address, or the wildcard address if it has none.
     pub fn address(&self) -> &str {
         self.addresses.first().map_or(ANY_ADDRESS, String::as_str)
     }
 
-    /// Clients choose one of its pods themselves.
+    /// Returns true if the service has no virtual IP and clients connect to its endpoints directly.
     pub fn is_headless(&self) -> bool {
         self.resolution == Resolution::Passthrough && self.addresses.is_empty()
     }
 
-    /// Endpoints go over the wire apart from the cluster.
+    /// Returns true if the service's endpoints are delivered over EDS.
     pub fn has_endpoint_resources(&self) -> bool {
-        // Of those that clients choose among gateways and gRPC get them.
+        // Gateways and proxyless gRPC clients use EDS for passthrough services too.
         matches!(
             self.resolution,
             Resolution::Endpoints | Resolution::Passthrough
         )
     }
 
-    /// `None` for a Service without a name.
+    /// Converts a Kubernetes Service. Returns `None` if it has no name.
     pub fn from_kubernetes(service: &core::Service) -> Option<Service> {
         let name = service.metadata.name.clone()?;
         let namespace = service.metadata.namespace.clone().unwrap_or_default();
@@ -233,7 +233,7 @@ impl Service {
         })
     }
 
-    /// One service for each host.
+    /// Converts a ServiceEntry into one service per host.
     pub fn from_service_entry(entry: &istio::ServiceEntry) -> Vec<Service> {
         let spec = &entry.spec;
         let resolution = match spec.resolution {

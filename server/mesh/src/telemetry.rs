@@ -1,4 +1,5 @@
-//! What a workload's proxy logs, counts and traces: the mesh's Telemetry, its namespace's over that, and its own over both.
+//! Telemetry API: access logs, metrics and tracing for a workload's proxy. Workload-level settings override
+//! namespace-level ones, which override mesh-wide ones.
 
 mod tracing;
 
@@ -16,10 +17,11 @@ use crate::proto::{TcpProxy, accesslog, edit, hcm, listener as pb};
 use crate::view::View;
 use crate::workload::Workload;
 
-/// Where a chain's metadata has what Istio gives to its filter of that name, which a stock Envoy lacks.
+/// Filter chain metadata key for the configuration of Istio's stats filter. It is carried as metadata because stock
+/// Envoy lacks the filter.
 const STATS: &str = "istio.stats";
 
-/// Metrics as Telemetries and as proxies call them.
+/// Standard metric names in the Telemetry API, with the corresponding names in the proxy.
 const METRICS: [(&str, &str); 8] = [
     ("REQUEST_COUNT", "requests_total"),
     ("REQUEST_DURATION", "request_duration_milliseconds"),
@@ -31,19 +33,19 @@ const METRICS: [(&str, &str); 8] = [
     ("TCP_RECEIVED_BYTES", "tcp_received_bytes_total"),
 ];
 
-/// What holds on one side of a workload.
+/// The effective telemetry settings for one class of a workload's listeners.
 pub struct Settings {
     logs: Vec<accesslog::AccessLog>,
     metrics: Vec<stats::MetricConfig>,
     tracing: Option<hcm::http_connection_manager::Tracing>,
 }
 
-/// Whether it is for some workloads, and not for a namespace.
+/// Returns true if the Telemetry selects specific workloads instead of a whole namespace.
 pub fn is_workload_scoped(object: &Telemetry) -> bool {
     object.spec.labels().is_some() || !object.spec.targets().is_empty()
 }
 
-/// The oldest of each level, the widest first.
+/// Returns the oldest Telemetry at each level, in the order mesh, namespace, workload.
 fn levels<'a>(view: &'a View, workload: &Workload) -> Vec<&'a TelemetrySpec> {
     let all = view.targeting(&view.telemetries, workload);
     let (root, own) = (
@@ -68,7 +70,7 @@ fn mode_applies(mode: WorkloadMode, class: ListenerClass) -> bool {
 }
 
 impl Settings {
-    /// `None` where nothing asks for more than listeners have anyway.
+    /// Returns the effective settings, or `None` if there is nothing to add to the listeners' defaults.
     pub fn of(view: &View, workload: &Workload, class: ListenerClass) -> Option<Settings> {
         let levels = levels(view, workload);
         let is_configured = !levels.is_empty() || view.mesh.default_providers != Default::default();
@@ -107,14 +109,15 @@ impl Settings {
     }
 }
 
-/// A level that speaks of logs says all about them; where it names no provider, it means those of the level above.
+/// Returns the effective access logs. A level that configures logging replaces the levels above it, and inherits their
+/// providers if it names none.
 fn logs(
     mesh: &MeshConfig,
     levels: &[&TelemetrySpec],
     class: ListenerClass,
 ) -> Vec<accesslog::AccessLog> {
     let defaults = mesh.default_providers.access_logging.iter();
-    // Whether each is on, and its filter.
+    // For each provider, whether it is enabled, and its filter expression.
     let mut chosen: BTreeMap<&str, (bool, Option<&str>)> =
         defaults.map(|it| (it.as_str(), (true, None))).collect();
     if chosen.is_empty() {

@@ -1,5 +1,6 @@
-//! The proxy's own reader, run over what is made for it. A proxy refuses a listener or a port's routes as a whole, and then
-//! nothing there changes any more; so the smallest part that it refuses is taken out. What guards is closed instead.
+//! Validates generated configuration with the proxy's own parser. A proxy rejects a whole listener or route
+//! configuration, which blocks all further updates to it, so the smallest invalid part is removed instead. Invalid
+//! security configuration is replaced with configuration that fails closed.
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
@@ -22,21 +23,23 @@ use extensions::filters::network::tcp_proxy::v3::tcp_proxy::ClusterSpecifier;
 use hcm::HttpConnectionManager as Manager;
 use hcm::http_connection_manager::RouteSpecifier;
 
-/// Why a part is refused, if it is.
+/// The result of validating one part. The error is the reason for its rejection.
 pub type ValidationResult = Result<(), String>;
 
-/// Of what a part is tried in.
+/// Name of the placeholder resources in which a part is validated.
 const PLACEHOLDER_NAME: &str = "trial";
 
-/// Digests that are remembered, in about a megabyte: several times the listeners and routes of a large mesh.
+/// Maximum number of cached digests, about 1 MB. This is several times the number of listeners and routes in a large
+/// mesh.
 const MAX_CACHED_DIGESTS: usize = 65_536;
 
-/// What the reader has taken. Reading compiles expressions, and most of what is made was made before.
+/// Digests of the resources that the parser has accepted. Parsing compiles regular expressions, and most generated
+/// resources have been generated before.
 #[derive(Debug, Default)]
 pub struct ValidationCache(Mutex<BTreeSet<u64>>);
 
 impl ValidationCache {
-    /// The message as a resource, mended if a proxy would refuse it.
+    /// Encodes a message as a resource, first applying `repair` if a proxy would reject it.
     pub fn resource<M: prost::Message + prost::Name>(
         &self,
         name: String,
@@ -144,7 +147,7 @@ fn is_rate_limit(filter: &str) -> bool {
     filter.contains("ratelimit")
 }
 
-/// Takes out rate limits, routes and hosts that are refused.
+/// Removes the rate limits, routes and virtual hosts that a proxy would reject.
 pub fn repair_routes(all: &mut route::RouteConfiguration) {
     all.virtual_hosts.retain_mut(|host| {
         if check_virtual_host(host.clone()).is_ok() {
@@ -169,7 +172,8 @@ pub fn repair_routes(all: &mut route::RouteConfiguration) {
     });
 }
 
-/// A chain that cannot be mended stays and closes its connections, which would else go to a wider one.
+/// Repairs a listener. A filter chain that cannot be repaired is kept but closes its connections, which would otherwise
+/// fall through to a broader chain.
 pub fn repair_listener(listener: &mut pb::Listener) {
     for chain in listener
         .filter_chains
@@ -190,7 +194,7 @@ pub fn repair_listener(listener: &mut pb::Listener) {
     if parse::listener(listener).is_ok() {
         return;
     }
-    // It is what some chain matches, alone or beside an older one.
+    // The remaining error is in a chain's match criteria, either alone or in conflict with an earlier chain.
     for chain in std::mem::take(&mut listener.filter_chains) {
         listener.filter_chains.push(chain);
         if parse::listener(listener).is_err() {
@@ -234,7 +238,8 @@ fn repair_manager(manager: &mut Manager) {
     });
 }
 
-/// A rule that is refused allows nobody, or denies everybody.
+/// Makes invalid RBAC policies fail closed: an invalid allow policy matches nothing, and an invalid deny policy matches
+/// everything.
 fn repair_rbac(rules: &mut rbac::Rbac) {
     let denies = rules.action == rbac::rbac::Action::Deny as i32;
     rules.policies.retain(|_, policy| {

@@ -1,4 +1,5 @@
-//! The objects that configuration is made from, typed and indexed, kept up to date change by change.
+//! The mesh's view of the cluster: typed, indexed copies of the objects that configuration is generated from, updated
+//! incrementally.
 
 mod ca;
 mod gateways;
@@ -54,7 +55,7 @@ pub enum MeshError {
 
 pub type Typed<T> = BTreeMap<ObjectKey, Arc<T>>;
 
-/// A certificate and its key, of a Secret that a Gateway or an Ingress may name.
+/// The certificate, private key and CA bundle of a Secret that a Gateway or Ingress can refer to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Credential {
     pub certificate: Vec<u8>,
@@ -62,7 +63,7 @@ pub struct Credential {
     pub ca_bundle: Vec<u8>,
 }
 
-/// See the module's page.
+/// Typed, indexed copies of all objects that mesh configuration is generated from.
 #[derive(Debug, Default)]
 pub struct View {
     pub mesh: MeshConfig,
@@ -72,17 +73,17 @@ pub struct View {
     slices_of_pod: BTreeMap<ObjectKey, BTreeSet<ObjectKey>>,
     pub pods: Typed<Pod>,
     pub localities: BTreeMap<String, Locality>,
-    /// The labels of each.
+    /// The labels of each namespace.
     pub namespaces: BTreeMap<String, BTreeMap<String, String>>,
     pub credentials: Typed<Credential>,
-    /// By the name of its Secret.
+    /// The mesh CAs, keyed by Secret name.
     cas: BTreeMap<String, SigningCa>,
     pub peer_authentications: Typed<istio::PeerAuthentication>,
     pub authorization_policies: Typed<istio::AuthorizationPolicy>,
     pub request_authentications: Typed<istio::RequestAuthentication>,
-    /// By the name of its Secret.
+    /// Fetched JWKS, keyed by Secret name.
     pub jwks: BTreeMap<String, CachedJwks>,
-    /// Without a namespace, the MeshPolicy.
+    /// Istio 1.4 authentication policies. The entry without a namespace is the MeshPolicy.
     pub authentication_policies: Typed<v1alpha1_security::Policy>,
     pub rbac_configs: Typed<v1alpha1_security::ClusterRbacConfig>,
     pub roles: Typed<v1alpha1_security::ServiceRole>,
@@ -90,11 +91,11 @@ pub struct View {
     pub telemetries: Typed<istio::Telemetry>,
     pub api: GatewayApi,
     pub(crate) validation_cache: crate::validate::ValidationCache,
-    /// Headless Services all of whose endpoints take mutual TLS.
+    /// Headless Services whose endpoints all accept mTLS.
     mtls_headless: BTreeSet<ObjectKey>,
     pub ingresses: Typed<networking::Ingress>,
     pub ingress_classes: Classes,
-    /// Where Ingresses are reached.
+    /// The load balancer addresses of the ingress gateway.
     pub ingress_addresses: Vec<networking::IngressLoadBalancerIngress>,
     pub virtual_services: Typed<istio::VirtualService>,
     pub destination_rules: Typed<istio::DestinationRule>,
@@ -105,13 +106,13 @@ pub struct View {
     pub envoy_filters: Typed<istio::EnvoyFilter>,
     pub(crate) ownership: Settings,
     pub(crate) owners: Cache,
-    /// Each Service, and the namespaces with which it shares its hosts.
+    /// For each Service, its identity as an owner and the namespaces with which it shares its hosts.
     pub(crate) service_owners: BTreeMap<ObjectKey, (Source, Vec<String>)>,
     /// The addresses and pod CIDRs of each node.
     pub(crate) node_ranges: BTreeMap<String, Vec<IpRange>>,
 }
 
-/// Everything that the view is fed with.
+/// The kinds that the view watches.
 const WATCHED: [&Kind; 33] = [
     kinds::CONFIG_MAP,
     kinds::NAMESPACE,
@@ -149,12 +150,12 @@ const WATCHED: [&Kind; 33] = [
 ];
 
 impl View {
-    /// Every kind to list and watch, each storage once.
+    /// Returns the kinds to list and watch, with one API version per stored resource.
     pub fn watched() -> &'static [&'static Kind] {
         &WATCHED
     }
 
-    /// Takes in one change and answers what it makes stale. A malformed object leaves the view as it was.
+    /// Applies one object change and returns what it invalidates. A malformed object leaves the view unchanged.
     pub fn update(&mut self, kind: &Kind, change: Change) -> Result<Invalidation, MeshError> {
         let (key, value) = match change {
             Change::Upsert(value) => (key_of(&value), Some(value)),
@@ -212,7 +213,7 @@ impl View {
         const SENDING: Types = Types::CLUSTERS.union(Types::ENDPOINTS).union(Types::ROUTES);
         let types = match kind.kind() {
             "VirtualService" => {
-                // Listeners know of it only where it routes what is no HTTP.
+                // A VirtualService affects listeners only if it has TCP or TLS routes.
                 let affects_listeners = |view: &View| {
                     let existing = view.virtual_services.get(key);
                     existing.is_some_and(|it| !it.spec.tcp.is_empty() || !it.spec.tls.is_empty())
@@ -240,7 +241,7 @@ impl View {
                     .as_ref()
                     .map(Service::from_service_entry)
                     .unwrap_or_default();
-                // Its annotations decide who owns its hosts.
+                // Its annotations determine who owns its hosts, so a change to them also counts.
                 let edited = changed(&mut self.service_entries, key, entry);
                 let replaced = self.registry.replace(Origin::ServiceEntry, key, services);
                 (replaced || edited).then_some(Types::ALL)
@@ -329,7 +330,7 @@ impl View {
             None => drop(self.pods.remove(key)),
         }
         let mut invalidation = Invalidation::default();
-        // Whether it is ready, a Service's endpoints say in their slices.
+        // Readiness is not compared, because a Service's EndpointSlices report it.
         let endpoint_fields = |pod: &Option<Arc<Pod>>| {
             pod.as_ref().map(|it| {
                 (
@@ -341,7 +342,7 @@ impl View {
             })
         };
         if endpoint_fields(&before) != endpoint_fields(&after) {
-            // Selectors may find it now, or no longer.
+            // The pod may have started or stopped matching selectors.
             invalidation.conditions = true;
             let services: BTreeSet<ObjectKey> = self
                 .slices_of_pod
@@ -387,7 +388,7 @@ impl View {
             Some(after) => drop(self.localities.insert(key.name.clone(), after)),
             None => drop(self.localities.remove(&key.name)),
         }
-        // Its pods' proxies prefer other endpoints from now on.
+        // The node's locality changed, and with it the endpoint priorities of the proxies on it.
         let pods_on_node = self.pods.iter().filter(|(_, pod)| pod.node == key.name);
         Invalidation {
             types: Types::ENDPOINTS,
@@ -403,7 +404,7 @@ impl View {
         if let Some(invalidation) = self.update_jwks(key, secret.as_ref()) {
             return invalidation;
         }
-        // Generic secrets serve as well when they have these keys, as in Istio.
+        // As in Istio, generic Secrets with these keys are also accepted.
         let credential = secret.and_then(|secret| {
             let data = secret.data.unwrap_or_default();
             let take = |names: &[&str]| {
@@ -423,7 +424,7 @@ impl View {
         });
         let had = self.certificate(key).is_some();
         let changed = changed(&mut self.credentials, key, credential);
-        // An Ingress has TLS as soon as its certificate is there.
+        // An Ingress serves TLS only while its certificate exists.
         let affects_listeners = (had != self.certificate(key).is_some()
             && self.is_ingress_secret(key))
             || self.api.references_secret(key);
@@ -462,7 +463,7 @@ impl View {
         })
     }
 
-    /// Notes whether clients of a headless Service speak mutual TLS with it now: that is part of its cluster.
+    /// Tracks whether clients use mTLS for a headless Service, and invalidates clusters if that changes.
     fn update_headless_mtls(&mut self, key: &ObjectKey, invalidation: &mut Invalidation) {
         let services = self.registry.for_source(Origin::Kubernetes, key);
         let Some(service) = services.iter().find(|it| it.is_headless()) else {
@@ -479,7 +480,7 @@ impl View {
         }
     }
 
-    /// The slices of a Kubernetes Service.
+    /// Returns the EndpointSlices of a Kubernetes Service.
     pub fn slices_of(&self, service: &ObjectKey) -> impl Iterator<Item = &Arc<Slice>> {
         let keys = self.slices_of_service.get(service).into_iter().flatten();
         keys.filter_map(|key| self.slices.get(key))
@@ -491,7 +492,7 @@ impl View {
         }
     }
 
-    /// Services, of either origin, whose endpoints a WorkloadEntry with these labels is.
+    /// Invalidates the endpoints of the Services and ServiceEntries that select a WorkloadEntry with these labels.
     fn invalidate_selecting_services(
         &self,
         namespace: &str,
@@ -515,8 +516,8 @@ impl View {
     }
 }
 
-/// A headless service's pods have listeners of their own for what is no HTTP, and endpoints of DNS clusters are part of
-/// the cluster.
+/// Invalidates a service's endpoints. Also invalidates listeners for a headless service with non-HTTP ports, which has
+/// one listener per pod, and clusters for a DNS service, whose endpoints are inline.
 fn invalidate_endpoints(service: &Service, invalidation: &mut Invalidation) {
     use crate::protocol::Treatment;
     use crate::service::Resolution;
@@ -563,7 +564,7 @@ fn read<T: typed::Typed>(
     })
 }
 
-/// What of an object configuration is made from: changes of anything else are no changes.
+/// Compares only the parts of an object that configuration is generated from, so that other changes are ignored.
 trait ConfigEq: PartialEq + Sized {
     fn config_eq(&self, other: &Self) -> bool {
         self == other
@@ -582,7 +583,7 @@ impl<S: Default + PartialEq, T: Default + PartialEq> ConfigEq for istio::Object<
     }
 }
 
-/// Puts the object in or takes it out; whether that makes a difference.
+/// Inserts, replaces or removes an object. Returns true if the change is relevant to configuration.
 fn changed<T: ConfigEq>(objects: &mut Typed<T>, key: &ObjectKey, object: Option<T>) -> bool {
     match object {
         Some(object) => match objects.get_mut(key) {

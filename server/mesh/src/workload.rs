@@ -1,4 +1,4 @@
-//! Who asks: a proxy, as it introduces itself.
+//! The workload that requests configuration, as described by its proxy's xDS node.
 
 use std::collections::BTreeMap;
 
@@ -9,24 +9,24 @@ use trireme_xds::{NodeId, NodeType};
 
 use crate::locality::Locality;
 
-/// What Istio calls a cluster that has no other name.
+/// Istio's default cluster ID.
 pub const CLUSTER_ID: &str = "Kubernetes";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Role {
-    /// Beside an application.
+    /// A sidecar proxy next to an application.
     Sidecar,
     /// A gateway.
     Router,
-    /// A gRPC library without a proxy.
+    /// A proxyless gRPC client.
     Grpc,
 }
 
-/// A member of the mesh.
+/// A workload in the mesh that receives xDS configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Workload {
     pub role: Role,
-    /// As in the proxy's id.
+    /// The IP address from the proxy's node ID.
     pub address: String,
     pub name: String,
     pub namespace: String,
@@ -34,13 +34,13 @@ pub struct Workload {
     pub service_account: String,
     pub node_name: String,
     pub cluster_id: String,
-    /// Of the Deployment or whatever made the pod.
+    /// The name of the Deployment or other workload that owns the pod.
     pub workload_name: String,
     pub locality: Locality,
 }
 
 impl Workload {
-    /// Any gateway with these labels.
+    /// Returns a placeholder workload that represents any gateway with these labels.
     pub(crate) fn router(namespace: &str, labels: BTreeMap<String, String>) -> Workload {
         Workload {
             role: Role::Router,
@@ -60,8 +60,8 @@ impl Workload {
         ObjectKey::new(self.namespace.clone(), self.name.clone())
     }
 
-    /// Reads the node's id and the metadata that Istio's proxies send: NAME, NAMESPACE, LABELS, SERVICE_ACCOUNT,
-    /// NODE_NAME, CLUSTER_ID, WORKLOAD_NAME, GENERATOR.
+    /// Builds a workload from the node ID and the metadata that Istio proxies send: NAME, NAMESPACE, LABELS,
+    /// SERVICE_ACCOUNT, NODE_NAME, CLUSTER_ID, WORKLOAD_NAME and GENERATOR.
     pub fn from_node(node: &Node) -> Result<Workload, NodeIdError> {
         let id: NodeId = node.id.parse()?;
         let metadata = trireme_xds::node::metadata(node);

@@ -1,5 +1,5 @@
-//! Objects that refer to nothing, contradict each other or can have no effect, what is said of them, and that saying it
-//! comes to an end.
+//! Tests for configuration analysis: findings for unresolved, conflicting and ineffective objects, and convergence of
+//! status updates.
 
 mod support;
 

@@ -1,4 +1,4 @@
-//! What one endpoint's change costs, beside how many services there are.
+//! Tests that the cost of endpoint and route changes does not grow with the number of services or proxies.
 
 mod support;
 
@@ -9,9 +9,10 @@ use support::{apply, slice, workload};
 use trireme_mesh::{Kind, Mesh, Subscription, Types, Workload};
 
 const ENDPOINTS: usize = 10;
-/// Changes that are measured; the median counts, so that a busy machine does not.
+/// Number of measured changes. The median is used, to tolerate a busy machine.
 const ROUNDS: usize = 201;
-/// A map's depth grows with its size, and so do cache misses; a walk over all services would be 50 times as much.
+/// Maximum allowed slowdown. Tree depth and cache misses grow with size, but a scan of all services would be 50 times
+/// slower.
 const MAX_SLOWDOWN: f64 = 4.0;
 
 fn service(index: usize) -> Value {
@@ -46,7 +47,7 @@ fn build_mesh(services: usize) -> (Mesh, Vec<Workload>) {
     let workloads: Vec<Workload> = (0..100)
         .map(|index| workload(&format!("sidecar default app=c{index}")))
         .collect();
-    // Everybody has what there is.
+    // Warm the caches for every workload.
     for client in &workloads {
         mesh.generate(
             client,
@@ -101,7 +102,7 @@ fn endpoint_change_cost_is_independent_of_service_count() {
     );
 }
 
-/// How long it takes until everybody has the routes of a VirtualService's change.
+/// Measures the time to generate routes for all workloads after a VirtualService change.
 fn time_route_change(mesh: &mut Mesh, workloads: &[Workload], round: usize) -> Duration {
     let change = json!({
         "kind": "VirtualService", "metadata": {"name": "v", "namespace": "default"},

@@ -1,5 +1,5 @@
-//! Stock Envoy's opinion: what every golden file's workloads get must be configuration that it accepts. Runs where the
-//! variable `ENVOY` names the program.
+//! Checks that stock Envoy accepts the configuration generated for every golden file. Runs only if the `ENVOY`
+//! environment variable names the Envoy binary.
 
 mod support;
 
@@ -17,7 +17,7 @@ use trireme_xds::pb::envoy::config::route::v3::RouteConfiguration;
 use trireme_xds::pb::envoy::extensions::filters::network::http_connection_manager::v3 as hcm;
 use trireme_xds::{pack, unpack};
 
-/// Everything in one file: routes in their listeners, endpoints in their clusters.
+/// Builds a static bootstrap, with routes inlined in their listeners and endpoints in their clusters.
 fn bootstrap_of(mesh: &Mesh, client: &Workload) -> Bootstrap {
     let (mut listeners, mut clusters, mut routes, mut loads) =
         (Vec::new(), Vec::new(), Vec::new(), Vec::new());
@@ -38,7 +38,7 @@ fn bootstrap_of(mesh: &Mesh, client: &Workload) -> Bootstrap {
             Kind::Secret => {}
         }
     }
-    // Certificates would be fetched; that they are well named is the gateway's own tests' business.
+    // Skip TLS listeners, whose certificates would be fetched over SDS. The gateway tests cover their secret names.
     listeners.retain(|it| {
         it.filter_chains
             .iter()

@@ -1,4 +1,4 @@
-//! Explanations of requests, as text: `MESH_GOLDEN=write` writes `golden/explain.txt` anew.
+//! Golden tests for the output of `trireme explain route`. Set `MESH_GOLDEN=write` to regenerate `golden/explain.txt`.
 
 mod support;
 

@@ -1,6 +1,6 @@
-//! Objects as users write them, and what they become: `golden/NAME.yaml` and `golden/NAME.txt`. The YAML's first lines
-//! say for whom (`# for: sidecar default app=web`) and what is shown (`# show: routes 80`, a kind and the beginning of
-//! a name or a part of it). `MESH_GOLDEN=write` writes the texts anew.
+//! Golden tests: `golden/NAME.yaml` contains user objects, and `golden/NAME.txt` the configuration generated from them.
+//! The leading comments of the YAML select the workload (`# for: sidecar default app=web`) and the resources to render
+//! (`# show: routes 80`, a type and all or part of a name). Set `MESH_GOLDEN=write` to regenerate the text files.
 
 mod support;
 
@@ -84,7 +84,7 @@ fn generated_config_matches_golden_files() {
     assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
-/// A node's labels may come after its pods: their proxies are told what is near from then on.
+/// A node's labels may arrive after its pods. The proxies on it must then get new locality priorities.
 #[test]
 fn node_locality_change_invalidates_its_proxies() {
     let base = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/base.yaml");
@@ -104,7 +104,7 @@ fn node_locality_change_invalidates_its_proxies() {
     assert!(support::apply(&mut mesh, &node).is_empty());
 }
 
-/// Gives `reviews` an address and an endpoint of IPv6, and adds a Service that has nothing else.
+/// Gives `reviews` an IPv6 address and endpoint, and adds an IPv6-only Service.
 fn add_ipv6(mesh: &mut Mesh, base: &str) {
     let mut all = support::documents(base).into_iter();
     let reviews = all.find(|it| it["kind"] == "Service" && it["metadata"]["name"] == "reviews");

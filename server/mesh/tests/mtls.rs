@@ -1,4 +1,4 @@
-//! Who must show who he is: PeerAuthentications, and what proxies make of them.
+//! Tests for mTLS: PeerAuthentication modes and the proxy configuration generated from them.
 
 mod support;
 
@@ -11,7 +11,7 @@ use trireme_proxy_core::config::{Filter, FilterChain};
 use trireme_xds::parse::{self, Parsed};
 
 const BASE: &str = include_str!("golden/base.yaml");
-/// The certificate and the key are looked into by nobody here.
+/// A mesh CA Secret with dummy content. These tests never parse the certificate or key.
 const CA_SECRET: &str = "
 kind: Secret
 metadata: {name: istio-ca-secret, namespace: istio-system, annotations: {mesh.trireme.io/in-use: 'true'}}
@@ -67,7 +67,7 @@ spec: {selector: {matchLabels: {app: db}}, mtls: {mode: DISABLE}, portLevelMtls:
     }
 }
 
-/// The chains of the listener for what comes in.
+/// Returns the filter chains of `virtualInbound`, and whether it has a default chain.
 fn inbound(mesh: &Mesh) -> (Vec<FilterChain>, bool) {
     let all = mesh.generate(
         &workload("sidecar default app=reviews"),
@@ -218,7 +218,7 @@ addresses: [10.42.1.1]";
     );
     let mut objects = documents(services).into_iter();
     let mut pod = objects.find(|it| it["kind"] == "Pod").unwrap();
-    // A sidecar would leave the port alone.
+    // A sidecar would exclude this port, but the ambient proxy ignores the annotation.
     pod["metadata"]["annotations"]["traffic.sidecar.istio.io/excludeInboundPorts"] = "80".into();
     for (status, expected) in [("True", true), ("False", false)] {
         let condition = &mut pod["status"]["conditions"][0];

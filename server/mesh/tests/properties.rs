@@ -1,4 +1,4 @@
-//! What holds for any cluster and any order of changes.
+//! Property tests over arbitrary clusters and orders of changes.
 
 mod support;
 
@@ -198,7 +198,7 @@ fn identity(object: &Value) -> (String, String, String) {
     )
 }
 
-/// Names and versions of everything that every workload gets.
+/// Returns the name and version of every resource of every workload.
 fn state(mesh: &Mesh) -> Vec<(Kind, String, u64)> {
     let all = workloads()
         .into_iter()
@@ -206,7 +206,7 @@ fn state(mesh: &Mesh) -> Vec<(Kind, String, u64)> {
     all.map(|(kind, it)| (kind, it.name, it.version)).collect()
 }
 
-/// Clusters that routes name.
+/// Returns the clusters that a route configuration refers to.
 fn referenced_clusters(routes: &route::RouteConfiguration) -> Vec<String> {
     use route::route_action::ClusterSpecifier;
     let routes = routes.virtual_hosts.iter().flat_map(|it| &it.routes);
@@ -225,7 +225,8 @@ fn referenced_clusters(routes: &route::RouteConfiguration) -> Vec<String> {
         .collect()
 }
 
-/// Whether the objects leave open where a cluster's name leads: no such service, port or subset.
+/// Returns true if the objects themselves may leave the cluster unresolved, because its service, port or subset does
+/// not exist.
 fn may_be_unresolved(objects: &BTreeMap<(String, String, String), Value>, cluster: &str) -> bool {
     let parts: Vec<&str> = cluster.split('|').collect();
     let (port, subset, host) = (parts[1], parts[2], parts[3]);
@@ -243,7 +244,7 @@ fn may_be_unresolved(objects: &BTreeMap<(String, String, String), Value>, cluste
             .iter()
             .any(|it| it["port"].as_u64() == port.parse().ok())
     });
-    // Subsets may be anybody's whose rule counts; that they are found is golden files' business.
+    // A subset depends on which DestinationRule applies. The golden tests cover subset resolution.
     !(serves || entry) || !subset.is_empty()
 }
 
@@ -353,7 +354,7 @@ proptest! {
                 apply(&mut mesh, object);
                 objects.insert(identity(object), object.clone());
             }
-            // What is asked for in between is kept, and must not outlive what it was made from.
+            // Generate in between to fill the caches, which later changes must invalidate.
             if index % 2 == 0 {
                 state(&mesh);
             }
@@ -383,7 +384,7 @@ proptest! {
                     prop_assert!(same || told, "{} {} was changed by {} but not invalidated: {:?}", kind, resource.name, object, affected);
                 }
             }
-            // The same again is no change.
+            // Applying the same object again invalidates nothing.
             prop_assert!(apply(&mut mesh, object).is_empty());
         }
     }

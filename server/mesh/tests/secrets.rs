@@ -1,4 +1,4 @@
-//! Certificates go to the gateway that needs them and to nobody else.
+//! Tests that certificates are sent only to the gateways that need them.
 
 mod support;
 
@@ -72,7 +72,7 @@ spec: {tls: [{secretName: a-cert}], defaultBackend: {service: {name: a, port: {n
     let renewed = apply(&mut mesh, &secret);
     assert_eq!(renewed.types, Types::SECRETS);
     assert_ne!(certificate(&mesh).expect("another").version, first.version);
-    // A listener that waits for a certificate would serve nobody.
+    // The listener must be updated too, because one that waits for a missing certificate serves no traffic.
     let deleted = delete(&mut mesh, &secret);
     assert!(deleted.types.contains(Types::LISTENERS));
     assert_eq!(certificate(&mesh), None);

@@ -1,4 +1,4 @@
-//! What has been applied: where it stands, and the recent events for watchers.
+//! Applied state of a replica: the apply progress, and a buffer of recent events for watchers.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,18 +10,18 @@ use trireme_state::{ClusterVersion, Event, Meta, Revision, in_range};
 
 use crate::read_cache::ReadCache;
 
-/// Events kept in memory for watchers; whoever is further behind reads the store.
+/// Size limit of the in-memory event buffer. A watcher that is further behind reads from the store.
 const MAX_BUFFERED_BYTES: usize = 8 << 20;
-/// Small events cost memory beyond their bytes.
+/// Limit on the number of buffered revisions, because small events use more memory than their size suggests.
 const MAX_BUFFERED_REVISIONS: usize = 8192;
 
-/// Where applying stands.
+/// Position of the state machine in the log and in the revision history.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
     pub index: u64,
     pub revision: Revision,
     pub compacted: Revision,
-    /// What all members have agreed to understand.
+    /// The finalized cluster version.
     pub cluster_version: ClusterVersion,
 }
 
@@ -36,7 +36,7 @@ impl Progress {
     }
 }
 
-/// All events of one revision, shared by those who watch.
+/// All events of one revision, shared between watchers.
 pub struct RevisionEvents {
     pub revision: Revision,
     pub events: Vec<Arc<Event>>,
@@ -58,16 +58,16 @@ impl RevisionEvents {
     }
 }
 
-/// One watcher's place among those to wake.
+/// Registration of one watcher: its key range, and the means to wake it.
 pub struct Watcher {
     pub start: Bytes,
     pub end: Bytes,
     pub wake: Notify,
-    /// The first revision since the watcher last looked that has something for it; `u64::MAX`: none.
+    /// First revision with a matching event since the watcher last polled, or `u64::MAX` if there is none.
     pub first_match: AtomicU64,
 }
 
-/// Written by applying, read by everybody.
+/// Apply progress and recent events. Only the state machine writes them; any task may read them.
 pub struct Applied {
     progress: tokio::sync::watch::Sender<Progress>,
     recent: Mutex<EventBuffer>,
@@ -78,7 +78,7 @@ pub struct Applied {
 struct EventBuffer {
     revisions: VecDeque<Arc<RevisionEvents>>,
     bytes: usize,
-    /// Everything after this revision is in memory.
+    /// All events after this revision are in the buffer.
     since: Revision,
     newest: Revision,
     watchers: BTreeMap<u64, Arc<Watcher>>,
@@ -86,14 +86,14 @@ struct EventBuffer {
     closed: bool,
 }
 
-/// What a watcher finds in memory.
+/// Result of polling the event buffer for a watcher.
 pub enum BufferPoll {
-    /// Matching revisions, and up to where that is all.
+    /// The matching revisions. The list is complete up to revision `through`.
     Ready {
         happened: Vec<Arc<RevisionEvents>>,
         through: Revision,
     },
-    /// It is too far behind for memory.
+    /// The events that the watcher needs have been evicted from the buffer.
     Behind,
     Closed,
 }
@@ -126,7 +126,8 @@ impl Applied {
         self.progress.subscribe()
     }
 
-    /// After a write to the store: what it did, in order.
+    /// Publishes the progress and the events of a write to the store, in revision order, and wakes the matching
+    /// watchers.
     pub fn publish(&self, index: u64, meta: Meta, revision_events: Vec<RevisionEvents>) {
         {
             let mut recent = self.recent();
@@ -160,7 +161,7 @@ impl Applied {
         self.progress.send_replace(Progress::new(index, meta));
     }
 
-    /// The store was replaced by a snapshot: what happened in between is not known.
+    /// Resets the buffer after a snapshot install. The events between the old state and the snapshot are unknown.
     pub fn replace(&self, index: u64, meta: Meta) {
         {
             let mut recent = self.recent();
@@ -184,7 +185,7 @@ impl Applied {
             start,
             end,
             wake: Notify::new(),
-            // Everything may be news at first.
+            // Any buffered revision may match a new watcher.
             first_match: AtomicU64::new(0),
         });
         recent.watchers.insert(id, watcher.clone());
@@ -199,7 +200,7 @@ impl Applied {
         self.recent().watchers.len()
     }
 
-    /// Wakes every watcher for good.
+    /// Marks the buffer as closed and wakes all watchers so that they terminate.
     pub fn close(&self) {
         let mut recent = self.recent();
         recent.closed = true;
@@ -208,7 +209,7 @@ impl Applied {
         }
     }
 
-    /// What happened after `after` that matters to the watcher, at most `limit` revisions of it.
+    /// Returns up to `limit` revisions after `after` that have events in the watcher's key range.
     pub fn poll_events(&self, watcher: &Watcher, after: Revision, limit: usize) -> BufferPoll {
         let recent = self.recent();
         if recent.closed {
@@ -217,7 +218,7 @@ impl Applied {
         let newest = recent.newest;
         let first_match = watcher.first_match.swap(u64::MAX, Ordering::AcqRel);
         if after >= newest || first_match == u64::MAX {
-            // A watcher may wait for a revision that this replica has not reached.
+            // A watcher may start at a revision that this replica has not reached yet.
             return BufferPoll::Ready {
                 happened: Vec::new(),
                 through: after.max(newest),

@@ -1,29 +1,31 @@
-//! How long proposals wait for each other, on the leader and on their way to it.
+//! Adaptive batching delay for proposals, used on the leader and for forwarding to it.
 //!
-//! A round costs every member a sync and several messages, however few entries it has. So where many have just proposed at a
-//! time, the next round waits a moment until they are back. Who proposes alone, or with few others, waits for nobody.
+//! Each batch costs every member one sync and several messages, however few entries it has. When many clients have just
+//! proposed concurrently, the next batch therefore waits briefly for their next proposals. With one or a few proposers
+//! there is no delay.
 
 use std::time::Duration;
 
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
-/// Proposals that wait to be gathered; more wait in their callers. As many as openraft merges.
+/// Capacity of the proposal queue; further callers wait to enqueue. It equals the number of proposals that openraft
+/// merges.
 pub const MAX_QUEUED: usize = 4096;
-/// So many that propose at a time are a crowd: more are sure to come.
+/// Number of concurrent proposers from which more proposals are expected, so that a delay is worthwhile.
 const MIN_CONCURRENCY: usize = 4;
-/// So many are worth a round of their own.
+/// A batch of this size is sent without further delay.
 const TARGET_BATCH_SIZE: usize = 32;
-/// How long a round waits for each that it expects, and for all.
+/// The delay per expected proposal, and the upper bound of the total delay.
 const DELAY_PER_PROPOSAL: Duration = Duration::from_micros(500);
 const MAX_DELAY: Duration = Duration::from_millis(10);
-/// A crowd that has not proposed for so long has gone.
+/// The measured concurrency is considered stale after this long without proposals.
 const CONCURRENCY_TTL: Duration = Duration::from_millis(40);
 
-/// A queue of proposals, which leave it in rounds.
+/// A queue of proposals that is drained in batches.
 pub struct Batcher<T> {
     queue: mpsc::Receiver<T>,
-    /// How many proposed at a time, and when.
+    /// Number of concurrent proposals at the last batch, and the time of that batch.
     concurrency: usize,
     last_batch_at: Instant,
 }
@@ -42,8 +44,8 @@ impl<T> Batcher<T> {
         )
     }
 
-    /// The next round; none when nobody can propose any more. `under_way` counts those of earlier rounds that wait for their
-    /// answers. Dropped half way, it loses what it has gathered.
+    /// Returns the next batch, or `None` when all senders are dropped. `in_flight` counts the proposals of earlier
+    /// batches that still await a response. Not cancel-safe: dropping the future loses the proposals collected so far.
     pub async fn next(&mut self, in_flight: impl FnOnce() -> usize) -> Option<Vec<T>> {
         let mut batch = vec![self.queue.recv().await?];
         if self.concurrency >= MIN_CONCURRENCY && self.last_batch_at.elapsed() < CONCURRENCY_TTL {
@@ -58,7 +60,8 @@ impl<T> Batcher<T> {
             };
             timeout(delay, fill).await.ok();
         }
-        // A task that wakes another hands it its thread at once: whoever else is ready hands in his, too.
+        // Tokio runs a woken task immediately after its waker. Yield so that other ready tasks can enqueue their
+        // proposals too.
         tokio::task::yield_now().await;
         while batch.len() < MAX_QUEUED
             && let Ok(next) = self.queue.try_recv()
@@ -77,14 +80,14 @@ mod tests {
 
     const MILLI: Duration = Duration::from_millis(1);
 
-    /// After a round of so many, with so many more under way.
+    /// Returns a queue that has just produced a batch of the given size, with `in_flight` more proposals outstanding.
     async fn after_batch(batch: usize, in_flight: usize) -> (mpsc::Sender<()>, Batcher<()>) {
         let (sender, mut batcher) = Batcher::new();
         assert_eq!(delay_ms(&sender, &mut batcher, batch, in_flight).await, 0);
         (sender, batcher)
     }
 
-    /// Milliseconds for which so many wait, when nobody else comes.
+    /// Returns the delay in milliseconds of a batch of `count` proposals when no others arrive.
     async fn delay_ms(
         sender: &mpsc::Sender<()>,
         batcher: &mut Batcher<()>,

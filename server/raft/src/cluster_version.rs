@@ -1,18 +1,18 @@
-//! What the members agree on: the [level](trireme_state::level) of what may be in their log.
+//! Cluster version negotiation. The [cluster version](trireme_state::cluster_version) determines which commands may
+//! appear in the Raft log.
 //!
-//! A leader asks the members what they can apply. When all have been able to apply more than is agreed on for as long as
-//! an operator may want to take an upgrade back, it raises the level. What must never be is a member that cannot apply
-//! what is in the log:
+//! The leader polls the members for the versions that they support. When all of them have supported a higher version
+//! for the whole rollback window of an upgrade, the leader finalizes that version. The invariant is that every member
+//! can apply every entry in the log:
 //!
-//! - A server is added once it has said that it can apply the agreed level.
-//! - On a leader, adding a server and raising the level exclude each other until the log has what came of it.
-//! - A leader compares only when it has applied what earlier leaders may have left, up to its own term's first entry, and
-//!   proposes for this term alone. So whatever another leader did is either seen, or will never be committed.
+//! - A server is added only after it has reported that it supports the current cluster version.
+//! - On the leader, adding a server and finalizing a version are mutually exclusive until the outcome is in the log.
+//! - The leader compares versions only after it has applied all entries up to the first one of its own term, and its
+//!   proposal is valid for that term only. Any change by another leader is therefore either visible or never committed.
+//! - Before either change, the affected members mark their stores as unreadable by releases that do not support the
+//!   version. A member that has reported support for a version therefore cannot restart with an older release.
 //!
-//! - Before either, the members concerned close their stores to releases that do not know the level. So nobody who has
-//!   said that it can apply something comes back as one who cannot.
-//!
-//! A member that does not answer holds the level back.
+//! An unresponsive member blocks finalization.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -37,29 +37,30 @@ use crate::message::{ChangeResponse, ReadIndexResponse};
 use crate::replica::Core;
 use crate::state_machine::await_callback;
 
-/// The members are asked this often in the time that the level waits.
+/// Number of times that the members are polled during the rollback window.
 const POLLS_PER_WINDOW: u32 = 60;
-/// But no more often and no more seldom than this.
+/// Lower and upper bounds of the poll interval.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(60);
-/// A server that is to be added has this long to answer: its dial may have failed a moment ago.
+/// Time for a joining server to respond. It allows for the backoff after a recently failed dial.
 const JOIN_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 const JOIN_CHECK_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Another release in this one's place. Only the simulator and tests ask for it, on the very build that ships.
+/// The release that this build emulates. Only the simulator and tests set it, so that they can run mixed-release
+/// clusters with the build that ships.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Release {
-    /// Commit 12b4c14: knows no levels, so nobody can ask it for them.
+    /// Commit 12b4c14, which has no cluster versions and does not implement the `Describe` RPC.
     First,
     #[default]
     This,
-    /// Knows one command more.
+    /// A future release that supports one more command.
     Next,
 }
 
 impl Release {
-    /// The greatest level that it can apply.
+    /// Returns the highest cluster version that this release supports.
     pub fn max_cluster_version(self) -> ClusterVersion {
         match self {
             Release::First => FIRST_CLUSTER_VERSION,
@@ -69,14 +70,15 @@ impl Release {
     }
 }
 
-/// Since when all members have been able to apply a level that is not agreed on yet.
+/// A cluster version that is not finalized yet, and the time since which all members have supported it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct PendingVersion {
     version: ClusterVersion,
     since: Instant,
 }
 
-/// After a look: `all` can apply so much, if all have answered.
+/// Updates the pending version after a poll. `all` is the highest version that every member supports, or `None` if a
+/// member did not respond.
 fn update_pending(
     before: Option<PendingVersion>,
     current_version: ClusterVersion,
@@ -96,12 +98,12 @@ fn update_pending(
 }
 
 impl Core {
-    /// What all members have agreed to understand, as far as this replica has applied.
+    /// Returns the finalized cluster version, as of the last entry that this replica has applied.
     pub fn cluster_version(&self) -> ClusterVersion {
         self.applied.progress().cluster_version
     }
 
-    /// What this server says of itself.
+    /// Returns this server's response to the `Describe` RPC: its supported cluster versions, release and cluster ID.
     pub fn description(&self) -> Description {
         Description {
             least_level: FIRST_CLUSTER_VERSION,
@@ -111,7 +113,8 @@ impl Core {
         }
     }
 
-    /// Closes this server's store to releases that do not know this level, if it knows it itself.
+    /// Marks this server's store as unreadable by releases that do not support the given cluster version. Does nothing
+    /// if this release does not support it either.
     pub async fn prepare_for_version(&self, version: ClusterVersion) -> io::Result<()> {
         if version <= FIRST_CLUSTER_VERSION || version > self.timing.release.max_cluster_version() {
             return Ok(());
@@ -119,7 +122,7 @@ impl Core {
         await_callback(|done| self.engine.require_cluster_version(version, done)).await
     }
 
-    /// What a server can apply, once it is ready for `level`.
+    /// Asks a peer to prepare its store for the given cluster version, and returns the versions that the peer supports.
     async fn describe_peer(
         &self,
         id: u64,
@@ -142,7 +145,8 @@ impl Core {
         }
     }
 
-    /// The greatest level that every member can apply, once all are ready for `level`; `None` while one does not answer.
+    /// Prepares all members for the given cluster version and returns the highest version that all of them support.
+    /// Returns `None` if a member does not respond.
     async fn max_common_version(&self, version: ClusterVersion) -> Option<ClusterVersion> {
         if self.timing.finalize_unchecked {
             return Some(self.timing.release.max_cluster_version());
@@ -160,7 +164,8 @@ impl Core {
         })
     }
 
-    /// This server's term as the leader, once everything is applied that earlier leaders may have agreed on.
+    /// Waits until all entries that earlier leaders may have committed are applied, then returns this leader's term.
+    /// Returns `None` if this server is not the leader.
     async fn established_term(&self) -> Option<CommittedLeaderId<u64>> {
         let term = self.raft.as_leader().ok()?.to_committed_leader_id();
         let ReadIndexResponse::Index(index) = self.read_index_as_leader().await else {
@@ -170,7 +175,7 @@ impl Core {
         self.wait_applied(index, deadline).await.then_some(term)
     }
 
-    /// Raises the level when it is time, for as long as this replica runs.
+    /// Finalizes a new cluster version whenever its rollback window has passed. Runs until the replica stops.
     pub async fn run_version_finalizer(self: Arc<Self>) {
         let wait = Duration::from_millis(self.timing.finalize_ms);
         let pause = (wait / POLLS_PER_WINDOW).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
@@ -210,7 +215,8 @@ impl Core {
             }));
     }
 
-    /// Without the wait, which is for the sake of what an older release has stored.
+    /// Finalizes the highest supported cluster version in an empty cluster. The rollback window is skipped because
+    /// there is no data from an older release.
     pub async fn start_at_max_cluster_version(&self) -> bool {
         let max_version = self.timing.release.max_cluster_version();
         let is_used = || self.applied.progress().revision > Meta::default().revision;
@@ -220,7 +226,7 @@ impl Core {
         is_used() || self.cluster_version() >= max_version
     }
 
-    /// Raises the level, if all members can apply it at this very moment.
+    /// Finalizes the cluster version if all members currently support it.
     async fn finalize_version(&self, version: ClusterVersion) {
         let _guard = self.version_lock.lock().await;
         let Some(term) = self.established_term().await else {
@@ -229,7 +235,8 @@ impl Core {
         if self.cluster_version() >= version {
             return;
         }
-        // Nobody is asked to get ready in vain, as long as that can be known.
+        // Poll first without preparing, so that no store is closed to older releases if finalization is already known
+        // to fail.
         for ready_for in [FIRST_CLUSTER_VERSION, version] {
             if self
                 .max_common_version(ready_for)
@@ -242,7 +249,7 @@ impl Core {
         let (responder, written) = ProgressResponder::complete_only();
         let command = Proposal::encode(&Command::FinalizeVersion { version });
         let proposed = self.raft.write(command).with_leader(term);
-        // Waited for to the end: only then may a server be added again.
+        // Wait for the outcome while holding the lock, so that no server is added in the meantime.
         let raised = match proposed.responder(responder).await {
             Ok(()) => written.await,
             Err(fatal) => {
@@ -259,7 +266,8 @@ impl Core {
         }
     }
 
-    /// Adds a server that can apply what is agreed on, and waits until it is sent the log.
+    /// Adds a server as a learner if it supports the cluster version, and waits until log replication to it has
+    /// started.
     pub async fn add_as_leader(self: Arc<Self>, id: u64, member: Member) -> ChangeResponse {
         let adding = self.version_lock.lock().await;
         let Some(term) = self.established_term().await else {
@@ -285,13 +293,14 @@ impl Core {
                 },
                 "replication to the new member has started",
             );
-            // It ends with Raft.
+            // The wait fails only when Raft stops.
             sent.await.ok();
         }
         added
     }
 
-    /// Asks a server that is to be added what it can apply; an error says why it cannot be added.
+    /// Checks that a joining server supports the cluster version and belongs to this cluster. The error explains why it
+    /// cannot be added.
     async fn check_joining_server(&self, id: u64, member: &Member) -> Result<(), String> {
         let deadline = Instant::now() + JOIN_CHECK_TIMEOUT;
         let described = loop {
@@ -351,15 +360,15 @@ mod tests {
         assert_eq!(update_pending(None, 1, Some(1), after(0)), None);
         assert_eq!(update_pending(None, 1, None, after(1)), None);
         assert_eq!(update_pending(None, 1, Some(2), after(2)), pending(2, 2));
-        // One is away, as while it is started again.
+        // One member is unreachable, for example during a restart.
         assert_eq!(
             update_pending(pending(2, 2), 1, None, after(3)),
             pending(2, 2)
         );
-        // One has come back as an older release, and then as this one.
+        // One member is rolled back to an older release, and then upgraded again.
         assert_eq!(update_pending(pending(2, 2), 1, Some(1), after(4)), None);
         assert_eq!(update_pending(None, 1, Some(2), after(5)), pending(2, 5));
-        // All can apply even more: what they could apply before comes first.
+        // All members support an even higher version. The pending lower version is finalized first.
         assert_eq!(
             update_pending(pending(2, 5), 1, Some(3), after(6)),
             pending(2, 5)

@@ -1,18 +1,20 @@
-//! What stands in stores and goes between servers, as bytes.
+//! Binary encoding of the records in the store and of the messages between servers.
 //!
-//! Stores live longer than programs, and servers of two releases form one cluster while it is upgraded. So the bytes are
-//! ours, not what a library derives, and this is how they may change:
+//! A store outlives the binary that wrote it, and servers of two releases form one cluster during an upgrade. The
+//! encoding is therefore written by hand rather than derived by a library, and it evolves by these rules:
 //!
-//! - A form is closed once it was released: its parts are written one after the other, without names, and no part is
-//!   ever added, taken away or moved. `tests/data/releases` holds what every release wrote; a test compares.
-//! - What a later release adds to a record follows the closed form as protobuf fields. Who does not know them reads the
-//!   closed form and leaves the rest.
-//! - Who does not know a field does not pass it on either. Where that would matter (entries, the replicated state), it is
-//!   written only from the [level](crate::level) on at which all members know it. The same goes for new variants.
-//! - A message is the field `data` of a protobuf message; what is added to it are further fields of that.
+//! - An encoding is frozen once it is released. Its fields are positional, and none is ever added, removed or
+//!   reordered. `tests/data/releases` contains the bytes that each release wrote, and a test compares against them.
+//! - A later release extends a record by appending protobuf fields after the frozen part. An older release decodes the
+//!   frozen part and ignores the rest.
+//! - An older release does not preserve unknown fields. Where that matters (log entries, the replicated state), a new
+//!   field is written only from the [cluster version](trireme_state::cluster_version) at which all members support it.
+//!   The same applies to new variants.
+//! - A message is carried in the `data` field of a protobuf envelope, and is extended by adding fields to that
+//!   envelope.
 //!
-//! Numbers are written seven bits a byte, the lowest first, the eighth bit saying that more follow; text, bytes and lists
-//! after their length; a variant after its number; what may be absent after 0 or 1.
+//! Integers are LEB128 varints. Strings, byte strings and lists are prefixed with their length, an enum variant with
+//! its tag, and an optional value with 0 or 1.
 
 mod log;
 mod message;
@@ -22,7 +24,7 @@ use std::io;
 
 use bytes::Bytes;
 
-/// The bytes are not what they should be.
+/// Error returned when bytes cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Malformed {
     #[error("unexpected end of input")]
@@ -43,9 +45,9 @@ impl From<Malformed> for io::Error {
     }
 }
 
-/// A value with a closed form.
+/// A type with a frozen binary encoding.
 pub trait Codec: Sized {
-    /// At least as many bytes as [`put`](Self::put) writes, and not many more.
+    /// Returns a close upper bound on the number of bytes that [`put`](Self::put) writes.
     fn size_hint(&self) -> usize;
     fn put(&self, out: &mut Vec<u8>);
     fn take(from: &mut &[u8]) -> Result<Self, Malformed>;
@@ -57,12 +59,12 @@ pub fn encode<T: Codec>(value: &T) -> Bytes {
     out.into()
 }
 
-/// Reads the closed form, and leaves what a later release may have added.
+/// Decodes the frozen part of a value, and ignores any trailing fields that a later release has added.
 pub fn decode<T: Codec>(mut bytes: &[u8]) -> Result<T, Malformed> {
     T::take(&mut bytes)
 }
 
-/// Most bytes of a number.
+/// Maximum length of a varint in bytes.
 const MAX_VARINT_BYTES: usize = 10;
 
 impl Codec for u64 {
@@ -115,7 +117,7 @@ impl Codec for bool {
     }
 }
 
-/// So many bytes as are announced.
+/// Reads a length-prefixed byte slice.
 fn take_slice<'a>(from: &mut &'a [u8]) -> Result<&'a [u8], Malformed> {
     let length = usize::try_from(u64::take(from)?).map_err(|_| Malformed::Short)?;
     let (slice, rest) = from.split_at_checked(length).ok_or(Malformed::Short)?;
@@ -137,7 +139,8 @@ impl Codec for Bytes {
         put_slice(self, out);
     }
 
-    /// A copy: a slice would keep the whole message in memory for as long as the least of its values is needed.
+    /// Copies the bytes, because a shared slice would keep the whole message in memory for as long as any of its values
+    /// is in use.
     fn take(from: &mut &[u8]) -> Result<Bytes, Malformed> {
         take_slice(from).map(Bytes::copy_from_slice)
     }
@@ -226,10 +229,10 @@ impl<T: Codec, U: Codec> Codec for (T, U) {
     }
 }
 
-/// A list's length, and then its items as they come.
+/// Reads a length-prefixed list.
 fn take_list<T: Codec, L: FromIterator<T>>(from: &mut &[u8]) -> Result<L, Malformed> {
     let length = u64::take(from)?;
-    // Nothing is taken on trust: a length that lies ends with the bytes.
+    // The length is untrusted, so nothing is preallocated. An overstated length fails at the end of the input.
     (0..length).map(|_| T::take(from)).collect()
 }
 
@@ -285,7 +288,7 @@ impl<K: Codec + Ord, V: Codec> Codec for BTreeMap<K, V> {
     }
 }
 
-/// The closed form of a structure: these fields, in this order.
+/// Implements the encoding of a struct as the listed fields, in order.
 macro_rules! fields {
     ($type:ident { $($field:ident),* $(,)? }) => {
         impl $crate::codec::Codec for $type {
@@ -304,7 +307,7 @@ macro_rules! fields {
     };
 }
 
-/// The closed form of an enumeration: a variant's number, and then its fields.
+/// Implements the encoding of an enum as the variant's tag followed by its fields.
 macro_rules! variants {
     ($type:ident { $($number:literal: $variant:ident
         $({ $($field:ident),* })? $(( $($item:ident),* ))?),* $(,)? }) => {

@@ -1,4 +1,4 @@
-//! openraft's own test suite for stores, against ours on RocksDB.
+//! Runs openraft's storage test suite against the RocksDB log store and state machine.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! How connections between servers are made: passed in, so that a simulator can bring its own.
+//! Dialers for connections between servers. The dialer is injected so that the simulator can supply its own network.
 
 use std::future::Future;
 use std::io;
@@ -18,24 +18,24 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> PeerStream for T {}
 pub type Dialing = Pin<Box<dyn Future<Output = io::Result<Box<dyn PeerStream>>> + Send>>;
 
 pub trait Dial: Send + Sync + 'static {
-    /// Connects to the server's peer address. Runs in a task of its own, with a deadline.
+    /// Connects to a server's peer address. The caller runs it in a separate task, with a timeout.
     fn dial(&self, id: u64, member: &Member) -> Dialing;
 }
 
-/// For TLS to read from, which asks for 4 KiB at a time: the entries of a round are ten times that.
+/// Adds a read buffer below TLS. TLS reads 4 KiB at a time, but a batch of log entries is about ten times that size.
 pub(crate) fn buffered(tcp: TcpStream) -> BufReader<TcpStream> {
     BufReader::with_capacity(64 << 10, tcp)
 }
 
-/// TCP and mutual TLS.
+/// Dials over TCP with mTLS.
 pub struct TlsDial {
     connector: tokio_rustls::TlsConnector,
     server_name: Option<ServerName<'static>>,
 }
 
 impl TlsDial {
-    /// The certificate of the other side must be valid, by `config`, for `server_name`; where that
-    /// is `None`, for the host of its peer address.
+    /// Creates a dialer that verifies the peer's certificate with `config` against `server_name`, or against the host
+    /// of the peer address if `server_name` is `None`.
     pub fn new(
         config: Arc<rustls::ClientConfig>,
         server_name: Option<ServerName<'static>>,
@@ -72,7 +72,7 @@ fn host(address: &str) -> io::Result<ServerName<'static>> {
         .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))
 }
 
-/// Plain TCP, for tests on loopback and for measuring what TLS costs.
+/// Dials over plain TCP. Used for loopback tests and to measure the overhead of TLS.
 pub struct TcpDial;
 
 impl Dial for TcpDial {

@@ -1,10 +1,10 @@
-//! Disk space: writes stop while there is still room to stop them in order.
+//! Disk space monitoring: writes are rejected while there is still enough space to stop cleanly.
 //!
-//! A failed write would end a replica, so none is let happen: below [`RESERVE_BYTES`] a replica
-//! says that it is low. A leader that is low lets another lead (`heir.rs`), and refuses proposals when too few others
-//! are left for a quorum; below [`CRITICAL_BYTES`] a replica takes no more entries from a leader
-//! either, and lets nobody wait for what it has not got. Votes, which are tiny, still fit. Reads go on throughout: where
-//! the replica is behind, at the others.
+//! A failed write would stop the replica, so two thresholds prevent it. Below [`RESERVE_BYTES`], a replica reports that
+//! it is low on space. A leader in that state transfers leadership (`leader_transfer.rs`), and rejects proposals if the
+//! remaining members are not a quorum. Below [`CRITICAL_BYTES`], a replica also stops accepting entries from the
+//! leader, and fails requests that would wait for them. Votes are tiny and still fit. Reads continue throughout, on
+//! other servers if this replica is behind.
 
 use std::io;
 use std::sync::Arc;
@@ -14,14 +14,15 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-/// Room for all memtables, a write-ahead log at its limit and a compaction's output.
+/// Free space below which proposals are rejected. It covers all memtables, a WAL at its size limit and the output of a
+/// compaction.
 pub const RESERVE_BYTES: u64 = 64 << 20;
-/// Room for what is already in memory, and for votes.
+/// Free space below which log entries are rejected. It covers the data that is already in memory, and votes.
 pub const CRITICAL_BYTES: u64 = 24 << 20;
-/// Often enough that a fast disk cannot write the reserve in between.
+/// Short enough that a fast disk cannot use up the reserve between two polls.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Tells how many bytes are free.
+/// A function that returns the free disk space in bytes.
 pub type FreeSpace = Arc<dyn Fn() -> io::Result<u64> + Send + Sync>;
 
 #[derive(Default)]
@@ -32,17 +33,17 @@ pub struct DiskMonitor {
 }
 
 impl DiskMonitor {
-    /// Proposals are refused.
+    /// Returns true if free space is below the reserve, so that proposals are rejected.
     pub fn low(&self) -> bool {
         self.low.load(Ordering::Acquire)
     }
 
-    /// Ends once proposals are refused.
+    /// Waits until free space is below the reserve.
     pub async fn wait_until_low(&self) {
         self.until(DiskMonitor::low).await;
     }
 
-    /// Ends once entries are refused.
+    /// Waits until free space is critically low.
     pub async fn wait_until_critical(&self) {
         self.until(DiskMonitor::critical).await;
     }
@@ -57,7 +58,7 @@ impl DiskMonitor {
         }
     }
 
-    /// Entries are refused.
+    /// Returns true if free space is critically low, so that log entries are rejected.
     pub fn critical(&self) -> bool {
         self.critical.load(Ordering::Acquire)
     }

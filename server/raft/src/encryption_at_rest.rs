@@ -1,5 +1,5 @@
-//! Values that lie in the log, in the store and in snapshots in another form than they are written and read in, as those
-//! that are encrypted.
+//! Encryption at rest: a hook that encrypts values before they enter the Raft log, the store and snapshots, and
+//! decrypts them on read.
 
 use std::sync::Arc;
 
@@ -9,20 +9,21 @@ use trireme_state::{Event, KeyValue, OperationResult, Reply, Txn};
 
 use crate::error::ProposeError;
 
-/// Stands between a replica and those who write and read through it. What it opens it has sealed, here or on another server.
+/// Encrypts the values written through a replica and decrypts those read from it. It must be able to decrypt values
+/// that were encrypted on any server.
 pub trait Encryption: Send + Sync + 'static {
-    /// Whether a transaction puts anything that is to be sealed.
+    /// Returns true if the transaction writes a value that must be encrypted.
     fn applies_to(&self, txn: &Txn) -> bool;
 
-    /// The transaction as it is to lie in the log. It may rest on more than before: one that is refused for that succeeds when
-    /// it is proposed again.
+    /// Returns the transaction with its values encrypted, as it is stored in the log. This may add preconditions; a
+    /// transaction that fails because of one succeeds when it is retried.
     fn encrypt(&self, txn: Txn) -> BoxFuture<'_, Result<Txn, ProposeError>>;
 
-    /// A value as it was written; `None` where it is kept like that, and where it cannot be opened.
+    /// Returns the plaintext of a value, or `None` if the value is not encrypted or cannot be decrypted.
     fn decrypt(&self, key: &[u8], value: &[u8]) -> Option<Bytes>;
 }
 
-/// Opens what was found, in its place.
+/// Decrypts the values of a read result in place.
 pub fn decrypt_all<'a>(encryption: &dyn Encryption, found: impl Iterator<Item = &'a mut KeyValue>) {
     for kv in found {
         if let Some(value) = encryption.decrypt(&kv.key, &kv.value) {
@@ -31,7 +32,7 @@ pub fn decrypt_all<'a>(encryption: &dyn Encryption, found: impl Iterator<Item = 
     }
 }
 
-/// The same for what a transaction has met.
+/// Decrypts the values in a transaction's reply in place.
 pub fn decrypt_reply(encryption: &dyn Encryption, reply: &mut Reply) {
     let Reply::Txn(reply) = reply else { return };
     let found = reply.results.iter_mut().filter_map(|result| match result {
@@ -43,7 +44,7 @@ pub fn decrypt_reply(encryption: &dyn Encryption, reply: &mut Reply) {
     decrypt_all(encryption, found);
 }
 
-/// An event as its watchers see it: the same one where nothing in it is sealed.
+/// Returns a watch event with its values decrypted. An event without encrypted values is shared rather than copied.
 pub fn decrypt_event(encryption: &dyn Encryption, event: &Arc<Event>) -> Arc<Event> {
     let decrypt = |kv: &KeyValue| encryption.decrypt(&kv.key, &kv.value);
     let value = decrypt(&event.kv);
@@ -67,7 +68,7 @@ mod tests {
 
     use super::*;
 
-    /// Seals by a mark in front.
+    /// Fake encryption that marks encrypted values with the prefix `#`.
     struct PrefixEncryption;
 
     impl Encryption for PrefixEncryption {

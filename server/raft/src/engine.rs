@@ -1,13 +1,13 @@
-//! The disk, as a replica sees it.
+//! Storage engine interface of a replica.
 //!
-//! A replica calls an engine from asynchronous tasks, so nothing here may block on the disk for
-//! long: reads and writes are expected to meet memory, and what must wait (durability, a checkpoint,
-//! an import) takes a callback. [`rocks`](crate::rocks) is the engine for real disks; a simulator
-//! brings its own and decides what a crash leaves.
+//! A replica calls the engine from async tasks, so no method may block on the disk for long. Reads and writes are
+//! expected to be served from memory, and slow operations (sync, checkpoint, snapshot install) take a callback.
+//! [`rocks`](crate::rocks) is the production engine. The simulator supplies its own, which decides what survives a
+//! crash.
 //!
-//! What a crash may do: of the writes that are not yet durable, it keeps some prefix, in the order
-//! in which they were asked for, and loses the rest. A batch survives whole or not at all. So what was applied is never there
-//! without the log entries that it came from, also where the others of a majority had them and this disk was slow.
+//! Crash semantics: a prefix of the writes that are not yet durable survives, in submission order, and the rest is
+//! lost. Each batch is atomic. Applied state is therefore never on disk without the log entries that produced it, even
+//! if the entries were committed by other members while this disk was slow.
 
 use std::any::Any;
 use std::io;
@@ -16,10 +16,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use trireme_state::{ClusterVersion, View};
 
-/// Where a key lives.
+/// The column family that a key is stored in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Column {
-    /// Big-endian index → log entry.
+    /// Log entries, keyed by big-endian log index.
     Log,
     /// Vote, purged log id, applied log id and membership.
     Meta,
@@ -38,7 +38,7 @@ pub enum Write {
         column: Column,
         key: Bytes,
     },
-    /// From `start` (included) to `end` (excluded).
+    /// Deletes the keys from `start` (inclusive) to `end` (exclusive).
     DeleteRange {
         column: Column,
         start: Bytes,
@@ -46,13 +46,13 @@ pub enum Write {
     },
 }
 
-/// Told once, from any thread, how it went.
+/// Completion callback. It is called once with the result, from any thread.
 pub type Done<T = ()> = Box<dyn FnOnce(io::Result<T>) + Send>;
 
 pub trait Engine: Send + Sync + 'static {
     fn get(&self, column: Column, key: &[u8]) -> io::Result<Option<Bytes>>;
 
-    /// Visits from `start` (included) to `end` (excluded), ascending, until told to stop by false.
+    /// Visits the keys from `start` (inclusive) to `end` (exclusive) in ascending order, until `visit` returns false.
     fn scan(
         &self,
         column: Column,
@@ -61,63 +61,64 @@ pub trait Engine: Send + Sync + 'static {
         visit: &mut dyn FnMut(&[u8], &[u8]) -> bool,
     ) -> io::Result<()>;
 
-    /// The greatest key and its value.
+    /// Returns the last key of the column and its value.
     fn last(&self, column: Column) -> io::Result<Option<(Bytes, Bytes)>>;
 
-    /// Writes all or nothing, at once, behind what is queued: readable when this returns, durable only when something
-    /// that was persisted later is.
+    /// Writes a batch atomically, ordered after all queued batches. The batch is readable when this returns, but
+    /// becomes durable only together with a later `persist`.
     fn write(&self, batch: Vec<Write>) -> io::Result<()>;
 
-    /// Queues a batch behind those queued before it, and calls back when it is durable; it is readable
-    /// by then. Batches that meet share one trip to the disk.
+    /// Queues a batch after the earlier ones, and calls `done` when it is durable and readable. Concurrent batches
+    /// share one sync (group commit).
     fn persist(&self, batch: Vec<Write>, done: Done);
 
-    /// Lends an unchanging view of the state column.
+    /// Calls `read` with a consistent, immutable view of the state column.
     fn with_state(&self, read: &mut dyn FnMut(&dyn View));
 
-    /// Makes a durable copy of the meta and state columns as they are at one moment, and makes it
-    /// the current one.
+    /// Creates a durable point-in-time copy of the meta and state columns, and makes it the current checkpoint.
     fn checkpoint(&self, done: Done<Arc<dyn Checkpoint>>);
 
-    /// The newest durable copy, also after a restart.
+    /// Returns the newest checkpoint, which survives restarts.
     fn current_checkpoint(&self) -> Option<Arc<dyn Checkpoint>>;
 
-    /// A place to receive a copy made by another replica.
+    /// Starts receiving a checkpoint from another replica.
     fn receive(&self) -> io::Result<Box<dyn IncomingCheckpoint>>;
 
-    /// Replaces the state column by the checkpoint's and writes `with` (to other columns), at once
-    /// or not at all, durably; then makes the checkpoint the current one.
+    /// Atomically and durably replaces the state column with the checkpoint's and writes `with` to the other columns.
+    /// Then makes the checkpoint the current one.
     fn install(&self, checkpoint: Arc<dyn Checkpoint>, with: Vec<Write>, done: Done);
 
-    /// Durably closes the store to releases that do not know this level, and never opens it to them again.
+    /// Durably and irreversibly marks the store as unreadable by releases that do not support the given cluster
+    /// version.
     fn require_cluster_version(&self, version: ClusterVersion, done: Done);
 
-    /// Nothing is written any more: whoever opens the store next finds it whole, or is told that it is not.
+    /// Closes the store cleanly; no writes may follow. The next open either finds all data intact or reports that some
+    /// is missing.
     fn close(&self, done: Done);
 
-    /// Bytes that may still be written to the disk.
+    /// Returns the free disk space in bytes.
     fn free_bytes(&self) -> io::Result<u64>;
 }
 
-/// A durable, unchanging copy, for sending to another replica.
+/// A durable, immutable copy of the store, which is sent to other replicas as a Raft snapshot.
 pub trait Checkpoint: Send + Sync + 'static {
-    /// What the meta column held.
+    /// Returns the value of a key in the checkpoint's meta column.
     fn meta(&self, key: &[u8]) -> io::Result<Option<Bytes>>;
 
-    /// Names and sizes in bytes, in the order in which they are to be sent.
+    /// Returns the name and size in bytes of each file, in the order in which to send them.
     fn files(&self) -> io::Result<Vec<(String, u64)>>;
 
-    /// At most `limit` bytes; empty at the end of the file.
+    /// Reads at most `limit` bytes of a file. Returns an empty buffer at the end of the file.
     fn read(&self, file: &str, offset: u64, limit: usize) -> io::Result<Bytes>;
 
-    /// For the engine that made it.
+    /// Lets the engine that created the checkpoint downcast it to its own type.
     fn as_any(&self) -> &dyn Any;
 }
 
-/// A copy being received. Dropped before it is finished, it leaves nothing.
+/// A checkpoint that is being received. Dropping it before `finish` removes the partial data.
 pub trait IncomingCheckpoint: Send {
     fn write(&mut self, file: &str, offset: u64, data: &[u8]) -> io::Result<()>;
 
-    /// Everything has been written: make it readable. An error says that it is not a whole copy.
+    /// Opens the checkpoint after all files have been written. Returns an error if it is incomplete.
     fn finish(self: Box<Self>) -> io::Result<Arc<dyn Checkpoint>>;
 }

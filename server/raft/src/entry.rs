@@ -1,4 +1,4 @@
-//! What openraft is told about our types.
+//! The openraft type configuration, and aliases for the types derived from it.
 
 use std::fmt;
 
@@ -8,7 +8,7 @@ use trireme_state::{CodecError, Command, Reply};
 use crate::member::Member;
 
 openraft::declare_raft_types!(
-    /// Node ids are numbers; one leader a term, as in the Raft paper.
+    /// The openraft type configuration: numeric node IDs and at most one leader per term, as in the Raft paper.
     pub Types:
         D = Proposal,
         R = Option<Reply>,
@@ -25,8 +25,8 @@ pub type Membership = openraft::Membership<u64, Member>;
 pub type StoredMembership = openraft::alias::StoredMembershipOf<Types>;
 pub type SnapshotMeta = openraft::alias::SnapshotMetaOf<Types>;
 
-/// A command in its encoded form: encoded once where it is proposed, carried through log and
-/// network as it is, decoded where it is applied.
+/// An encoded command. It is encoded once by the proposer, passed unchanged through the log and the network, and
+/// decoded when it is applied.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Proposal(pub Bytes);
 

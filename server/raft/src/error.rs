@@ -1,21 +1,22 @@
-//! What can go wrong, by operation.
+//! Error types of the replica, one for each kind of operation.
 
 use trireme_state::{ClusterVersion, RangeError, Revision};
 
-/// Why a proposal was not answered.
+/// Error returned by a proposal.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// Surely not proposed: no leader was found in time.
+    /// No leader was found before the timeout. The command was not proposed.
     #[error("no leader: {0}")]
     NoLeader(String),
-    /// Surely not proposed: the disk of the leader, or of so many members that no quorum is left,
-    /// has less free space than the reserve.
+    /// Free disk space is below the reserve on the leader, or on so many members that no quorum remains. The command
+    /// was not proposed.
     #[error("disk full: {0}")]
     DiskFull(String),
-    /// Surely not proposed: the command is larger than a log entry may be.
+    /// The command exceeds the maximum size of a log entry. It was not proposed.
     #[error("command of {bytes} bytes is larger than the limit of {limit}")]
     TooLarge { bytes: usize, limit: usize },
-    /// Surely not proposed: a member of the cluster, or the release that it runs, would not know the command.
+    /// The command requires a higher cluster version than the finalized one, so a member might be unable to apply it.
+    /// It was not proposed.
     #[error(
         "the command requires cluster version {needed}, but the cluster version is {agreed}; run `trireme status` \
          to see which servers block the upgrade"
@@ -24,11 +25,11 @@ pub enum ProposeError {
         needed: ClusterVersion,
         agreed: ClusterVersion,
     },
-    /// Surely not proposed: a value could not be brought into the form in which it is kept.
+    /// Encryption at rest failed for a value. The command was not proposed.
     #[error("failed to encrypt the value, so nothing was written: {0}")]
     Encryption(String),
-    /// Proposed, or perhaps proposed, but its outcome is not known: it may still be applied.
-    /// Only a caller whose command carries its own precondition may repeat it.
+    /// The command may have been proposed, and may still be applied. It is safe to retry only if the command carries
+    /// its own precondition.
     #[error("the outcome of the command is unknown: {0}")]
     Unknown(String),
     /// This server has stopped, or its storage has failed.
@@ -37,13 +38,13 @@ pub enum ProposeError {
 }
 
 impl ProposeError {
-    /// Whether it is certain that the command was not, and will not be, applied.
+    /// Returns true if the command definitely was not applied and never will be.
     pub fn definitely_not_applied(&self) -> bool {
         !matches!(self, ProposeError::Unknown(_))
     }
 }
 
-/// Why a linearizable read could not be made.
+/// Error returned by a linearizable read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
     #[error("no leader confirmed the read: {0}")]
@@ -56,10 +57,10 @@ pub enum ReadError {
     Stopped(String),
 }
 
-/// Why a watch ended.
+/// Error that terminates a watch.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WatchError {
-    /// The watcher was so slow that events it had not read were compacted.
+    /// The watcher fell so far behind that events it had not read were compacted.
     #[error("revision {after} has been compacted; the oldest that can be watched from is {oldest}")]
     Compacted { after: Revision, oldest: Revision },
     #[error("failed to read the store: {0}")]
@@ -78,10 +79,10 @@ impl From<RangeError> for WatchError {
     }
 }
 
-/// Why a change of the membership was not made.
+/// Error returned by a membership change.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MembershipError {
-    /// None could be reached for as long as a proposal waits. Nothing was changed.
+    /// No leader was reachable within the proposal timeout. The membership is unchanged.
     #[error(
         "cannot change the membership because there is no leader; run `trireme status` to see which servers are \
          running"
@@ -97,7 +98,7 @@ pub enum MembershipError {
     Stopped(String),
 }
 
-/// Why a replica could not be opened.
+/// Error returned when a replica fails to open.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     #[error(transparent)]

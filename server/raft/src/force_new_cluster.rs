@@ -1,7 +1,8 @@
-//! Stores that begin a cluster of one server: from a copy of the state, or from what the last survivor of a cluster has.
+//! Force-new-cluster recovery: creates the store of a single-server cluster, either from a backup or from the store of
+//! the last surviving server.
 //!
-//! For the disk alone, while no server runs on it. Clients that know later revisions than the state has are made to
-//! [begin anew](trireme_state::leap).
+//! These functions work on the store directly, and no server may be running on it. The [revision is
+//! bumped](trireme_state::revision_bump) so that clients that have seen later revisions must relist.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -20,22 +21,23 @@ use crate::member::Member;
 use crate::rocks::{Owner, RocksEngine};
 use crate::state_machine::{APPLIED, AppliedState, StateMachine, meta, writes};
 
-/// Of a state that is copied in, written at once.
+/// Size of each write batch when a backup is restored.
 const BATCH_BYTES: usize = 4 << 20;
 
-/// What the store of a cluster's survivor holds.
+/// Summary of the store of a cluster's last surviving server.
 #[derive(Clone, Debug)]
 pub struct Survivor {
     pub revision: Revision,
-    /// Entries of its log that it had not applied: some may never have been acknowledged.
+    /// Number of log entries that were not applied. Some may never have been acknowledged to a client.
     pub unapplied: u64,
     pub members: BTreeMap<u64, Member>,
 }
 
-/// A pair of the state column.
+/// A key and its value in the state column.
 pub type Pair = (Bytes, Bytes);
 
-/// Makes a store in `directory`, which holds none, with this state and `member` as the only one.
+/// Creates a store in `directory` with the given state and `member` as the only member. Fails if the directory already
+/// contains a store.
 pub fn restore_store(
     directory: &Path,
     owner: &Owner,
@@ -73,7 +75,7 @@ pub fn restore_store(
     )
 }
 
-/// What there is to be saved. Changes nothing of what the store holds.
+/// Returns a summary of what can be recovered from the store, without changing its contents.
 pub fn inspect(directory: &Path, owner: &Owner) -> io::Result<Survivor> {
     let engine = Arc::new(RocksEngine::open(directory, owner)?);
     let (log, machine) = open(&engine)?;
@@ -90,7 +92,7 @@ pub fn inspect(directory: &Path, owner: &Owner) -> io::Result<Survivor> {
     Ok(survivor)
 }
 
-/// Makes `member`, whose store this is, the only one of its cluster. All that its log has is applied.
+/// Applies the whole log and makes `member`, the owner of the store, the only member of its cluster.
 pub fn force_new_cluster(directory: &Path, owner: &Owner, member: Member) -> io::Result<Survivor> {
     let engine = Arc::new(RocksEngine::open(directory, owner)?);
     let (log, mut machine) = open(&engine)?;
@@ -138,7 +140,8 @@ fn survivor(
     })
 }
 
-/// Ends the history before this, and leaves the log empty behind `last`.
+/// Bumps the revision, discards the history before it, writes a single-member configuration and empties the log, which
+/// then continues after `last`.
 fn reset_to_single_member(
     engine: &RocksEngine,
     id: u64,
@@ -180,7 +183,7 @@ fn reset_to_single_member(
     wait(|done| engine.close(done))
 }
 
-/// Waits for an engine's callback.
+/// Blocks until the engine calls the completion callback, and returns its result.
 fn wait(start: impl FnOnce(Done)) -> io::Result<()> {
     let (sender, receiver) = mpsc::channel();
     start(Box::new(move |result| {

@@ -1,7 +1,7 @@
-//! Proposals of a follower on their way to the leader, several in a call.
+//! Proposal forwarding: a follower sends its proposals to the leader, several per RPC.
 //!
-//! A call costs both servers more than applying a command does, and commands that arrive together share an append and a sync.
-//! Each stays an entry of its own, with its own answer. Who proposes alone waits for nobody.
+//! An RPC costs both servers more than applying a command does, and commands that arrive together share one append and
+//! one sync. Each proposal remains a separate log entry with its own response. A lone proposal is sent without delay.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,9 +16,10 @@ use trireme_proto::raft::{Payload, Payloads};
 use crate::batch_delay::Batcher;
 use crate::link::Link;
 
-/// In one call. Each answer may hold an object that was replaced, and so many of the largest fit into a message.
+/// Maximum number of proposals per RPC. Each response may contain a replaced object, and this many objects of the
+/// maximum size fit in one message.
 const MAX_BATCH_PROPOSALS: usize = 32;
-/// No further proposal joins a call that has so many bytes.
+/// No more proposals are added to an RPC once it has reached this size.
 const MAX_BATCH_BYTES: usize = 256 << 10;
 
 type ForwardResult = Result<Payload, Status>;
@@ -29,12 +30,12 @@ struct PendingProposal {
     responder: oneshot::Sender<ForwardResult>,
 }
 
-/// Where proposals are handed in.
+/// Sending half of the forwarding queue.
 pub struct ForwardQueue {
     queue: mpsc::Sender<PendingProposal>,
 }
 
-/// The other end, for the task that sends them.
+/// Receiving half of the forwarding queue, owned by the task that sends the RPCs.
 pub struct ForwardWorker {
     batches: Batcher<PendingProposal>,
 }
@@ -45,7 +46,7 @@ impl ForwardQueue {
         (ForwardQueue { queue }, ForwardWorker { batches: rounds })
     }
 
-    /// The leader's answer to one proposal.
+    /// Forwards one proposal and returns the leader's response.
     pub async fn forward(&self, leader: Arc<Link>, message: Payload) -> ForwardResult {
         let (answer, response) = oneshot::channel();
         let pending = PendingProposal {
@@ -53,7 +54,7 @@ impl ForwardQueue {
             message,
             responder: answer,
         };
-        // Nobody sends it after a stop: the dropped sender says so.
+        // After shutdown the send fails and drops the response sender, which fails the wait below.
         self.queue.send(pending).await.ok();
         response
             .await
@@ -62,9 +63,10 @@ impl ForwardQueue {
 }
 
 impl ForwardWorker {
-    /// Sends what arrives until `stop`. A call is given up after `limit`, when nobody waits for it any more.
+    /// Forwards queued proposals until `stop` is cancelled. An RPC is abandoned after `limit`, by which time its
+    /// callers have timed out.
     pub async fn run(mut self, limit: Duration, stop: CancellationToken) {
-        // Each ends with the number of its proposals.
+        // Each task returns the number of proposals in its RPC.
         let mut calls: JoinSet<usize> = JoinSet::new();
         let mut in_flight = 0;
         loop {
@@ -107,7 +109,7 @@ async fn call(leader: &Arc<Link>, batch: Vec<PendingProposal>) {
         let responses: Option<Vec<ForwardResult>> =
             match leader.client().propose_all(Payloads { all }).await {
                 Ok(responses) => Some(responses.into_inner().all.into_iter().map(Ok).collect()),
-                // A leader of the first release.
+                // The leader runs the first release, which has no batch RPC. Fall back to one RPC per proposal.
                 Err(status) if status.code() == Code::Unimplemented => None,
                 Err(status) => Some(vec![Err(status); batch.len()]),
             };

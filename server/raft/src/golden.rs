@@ -1,7 +1,7 @@
-//! What each release wrote, byte for byte: `tests/data/releases/COMMIT/forms.txt`, a line for each kind of record and
-//! message.
+//! Golden tests for the binary encoding. `tests/data/releases/COMMIT/forms.txt` contains the exact bytes that each
+//! release wrote, with one line per kind of record and message.
 //!
-//! The newest of them is written by this file: `TRIREME_RECORD=FILE cargo test -p trireme-raft recorded`.
+//! To record the current release, run `TRIREME_RECORD=FILE cargo test -p trireme-raft golden`.
 
 mod first_release;
 
@@ -28,7 +28,7 @@ use crate::message::{
     SnapshotHeader, VoteMessage,
 };
 
-/// A value as it is written, and what comes of reading it and writing it again.
+/// An encoded value, and a function that decodes and re-encodes bytes of its type.
 struct Sample {
     name: &'static str,
     bytes: Bytes,
@@ -57,7 +57,7 @@ fn vote(committed: bool) -> Vote {
     }
 }
 
-/// A server on its way from 1 to 2, and one that only follows.
+/// Returns a joint configuration that adds server 2 as a voter, with one learner.
 fn membership() -> Membership {
     let member = |name: &str, host: u8| Member {
         name: name.into(),
@@ -312,7 +312,7 @@ fn bytes(hex: &str) -> Vec<u8> {
         .collect()
 }
 
-/// Level 2 and the protobuf envelopes, first recorded for release 5c8f601f.
+/// Returns samples for cluster version 2 and the protobuf envelopes, which are recorded from release 5c8f601f onwards.
 fn version_2_samples() -> Vec<Sample> {
     fn message<T: prost::Message + Default>(name: &'static str, value: T) -> Sample {
         Sample {
@@ -388,7 +388,7 @@ fn encodings_match_release_5c8f601f() {
     assert_recorded(samples, recording);
 }
 
-/// A field that no release knows: number 15, the text "later".
+/// A protobuf field that no release defines: field number 15, with the string "later".
 const UNKNOWN_FIELD: &[u8] = b"\x7A\x05later";
 
 #[test]

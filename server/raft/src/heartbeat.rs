@@ -29,7 +29,7 @@ const MAX_UNANSWERED: usize = 64;
 pub struct Heartbeats {
     link: Arc<Link>,
     interval: Duration,
-    /// In a mutex only because the network must be `Sync`; it is never locked.
+    /// Wrapped in a mutex only because the network type must be `Sync`. It is never locked.
     stream: std::sync::Mutex<Option<Stream>>,
 }
 

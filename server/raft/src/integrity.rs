@@ -1,7 +1,8 @@
-//! Whether a store is one that a server can have left, also by a crash at any moment.
+//! Integrity check: verifies that a store is in a state that a server could have left behind, including by a crash at
+//! any point.
 //!
-//! What is written is written in one order, and a crash keeps a beginning of it. So a vote is there before entries are, the
-//! log has no gap, and the state machine is not behind what the log has purged.
+//! Writes have a total order, and a crash preserves a prefix of them. A vote therefore precedes any entries, the log
+//! has no gaps, and the state machine is not behind the purged part of the log.
 
 use std::io;
 
@@ -13,12 +14,12 @@ use crate::entry::{LogId, StoredMembership, Vote};
 use crate::log::{END, PURGED, VOTE, key};
 use crate::state_machine::APPLIED;
 
-/// How far a store goes.
+/// The log positions and the cluster version of a store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreBounds {
-    /// The last entry of the log, also where it was purged since.
+    /// Index of the last log entry, even if it has since been purged.
     pub last: Option<u64>,
-    /// The last entry that is no longer kept.
+    /// Index of the last purged entry.
     pub purged: Option<u64>,
     pub applied: Option<u64>,
     pub cluster_version: ClusterVersion,
@@ -37,7 +38,7 @@ fn damaged(message: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, message)
 }
 
-/// An error says what is missing.
+/// Checks the integrity of a store and returns its bounds. The error describes what is missing.
 pub fn check_integrity(engine: &dyn Engine) -> io::Result<StoreBounds> {
     let vote: Option<Vote> = read_record(engine, VOTE)?;
     let purged: Option<LogId> = read_record(engine, PURGED)?;
@@ -51,7 +52,7 @@ pub fn check_integrity(engine: &dyn Engine) -> io::Result<StoreBounds> {
         let Ok(index) = key.try_into().map(u64::from_be_bytes) else {
             return true;
         };
-        // A snapshot has taken the place of what is missing before entries that came after it.
+        // A gap is allowed if an installed snapshot covers the missing entries.
         if index > next && Some(index) > applied.map(|applied| applied + 1) {
             gap = Some(next);
             return false;
@@ -63,7 +64,7 @@ pub fn check_integrity(engine: &dyn Engine) -> io::Result<StoreBounds> {
         return Err(damaged(format!("log entry {index} is missing")));
     }
     let last = next.checked_sub(1);
-    // A new cluster's first entry, its membership, is written before anybody votes.
+    // The first entry of a new cluster, its membership, is written before any vote.
     if vote.is_none() && last.max(applied) > Some(0) {
         return Err(damaged("the store has log entries but no vote".to_owned()));
     }

@@ -1,8 +1,8 @@
-//! Changes of the voters that nobody goes on with: the leader that made one was lost between its two steps.
+//! Completes a membership change that is stuck in joint consensus because its leader failed between the two steps.
 //!
-//! Until the second step, a majority of the voters before the change has to agree, and one of those after it. Of three
-//! servers, the third of which was just given its vote, either of the two others can then not be lost. So whoever leads
-//! takes the second step.
+//! Joint consensus requires a quorum of both the old and the new voters. If a third server has just been promoted, for
+//! example, the cluster cannot tolerate the loss of either of the other two. The current leader therefore performs the
+//! second step.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,11 +15,11 @@ use crate::describe;
 use crate::entry::LogId;
 use crate::replica::Core;
 
-/// A change that is between its steps at two looks is one that nobody goes on with.
+/// A joint configuration that is unchanged at two consecutive polls is considered abandoned.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 impl Core {
-    /// Where the log has the first step of a change without its second.
+    /// Returns the log ID of the current membership if it is a joint configuration.
     fn joint_config_id(&self) -> Option<LogId> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -28,7 +28,7 @@ impl Core {
         is_joint.then(|| *config.log_id()).flatten()
     }
 
-    /// For as long as this replica runs.
+    /// Completes abandoned joint configurations while this server is the leader. Runs until the replica stops.
     pub async fn complete_joint_consensus(self: Arc<Self>) {
         let mut leadership = self.leadership.clone();
         let mut previous = None;
@@ -36,7 +36,7 @@ impl Core {
             let is_leader = leadership.borrow_and_update().is_leader;
             let joint_id = self.joint_config_id().filter(|_| is_leader);
             if joint_id.is_some() && joint_id == previous {
-                // To the voters that there are to be anyway.
+                // An empty change leaves joint consensus for the voter set that is already the target.
                 let second_step = ChangeMembers::AddVoterIds(BTreeSet::new());
                 match self.raft.change_membership(second_step, false).await {
                     Ok(_) => tracing::info!("completed an interrupted membership change"),

@@ -1,4 +1,5 @@
-//! A leader whose disk is full takes no writes, though others may have room: it lets one of them lead.
+//! Leader transfer on a full disk. A leader whose disk is full cannot accept writes, so it transfers leadership to a
+//! voter that has free space.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,12 +9,14 @@ use openraft::async_runtime::WatchReceiver;
 use crate::message::ChangeResponse;
 use crate::replica::Core;
 
-/// Before each try. By then every follower has said whether its own disk is full: disks that many write the same to fill
-/// up at the same time, and a leader that is elected among full disks can serve nobody, while one that stays can be read.
+/// Delay before each transfer attempt, which gives every follower time to report whether its own disk is full. Replicas
+/// write the same data, so their disks tend to fill up together. A leader elected among full disks can serve no
+/// requests, whereas a leader that stays in office can still serve reads.
 const TRANSFER_DELAY: Duration = Duration::from_millis(500);
 
 impl Core {
-    /// Who is to lead in this full leader's place: the furthest of the voters with room, if those are a quorum.
+    /// Returns the transfer target of a leader whose disk is full: the most up-to-date voter with free space, provided
+    /// that such voters form a quorum.
     pub fn transfer_target(&self) -> Option<u64> {
         if !self.space.low() || !self.leadership.borrow().is_leader {
             return None;
@@ -28,14 +31,14 @@ impl Core {
         let configs = metrics.membership_config.membership().get_joint_config();
         let matched = metrics.replication.iter().flatten();
         let voters = matched.filter(|(id, _)| configs.last().is_some_and(|it| it.contains(id)));
-        // Who has not answered this leader yet may be full, too.
+        // Skip voters that have not responded to this leader yet, because their disks may be full too.
         let furthest = voters
             .filter(|(id, matched)| !full.contains(id) && matched.is_some())
             .max_by_key(|(_, matched)| **matched);
         furthest.map(|(id, _)| *id)
     }
 
-    /// For as long as this replica runs.
+    /// Transfers leadership whenever this server is the leader and its disk is full. Runs until the replica stops.
     pub async fn transfer_when_disk_full(self: Arc<Self>) {
         loop {
             tokio::select! {

@@ -1,23 +1,21 @@
-//! A replica of the cluster's state: openraft over a disk and a network that are both passed in.
+//! Raft replica of the cluster state, built on openraft with an injected storage engine and network.
 //!
-//! In: [`Command`](trireme_state::Command)s, which any server may [`propose`](Replica::propose).
-//! Out: their replies, reads at a revision, [`Watch`]es, and who leads.
+//! Any server may [`propose`](Replica::propose) a [`Command`](trireme_state::Command). A replica provides the replies,
+//! reads at a revision, [`Watch`]es and the current leader.
 //!
-//! What it keeps:
-//! - An acknowledged command is on the disks of a majority and applied where it was proposed.
-//! - After [`read_barrier`](Replica::read_barrier), a read sees all that was acknowledged before.
-//! - An error that does not say [`Unknown`](ProposeError::Unknown) means that nothing was done.
-//! - A watch has no gap and no repeat, on whichever replica it goes on.
-//! - A full disk refuses writes before it can break anything; reads go on.
-//! - What a [`Encryption`] seals on its way in lies sealed everywhere, and is opened on its way out.
+//! Guarantees:
+//! - An acknowledged command is durable on a quorum, and applied on the server that proposed it.
+//! - After [`read_barrier`](Replica::read_barrier), a read sees every write that was acknowledged before the call.
+//! - Any error other than [`Unknown`](ProposeError::Unknown) means that the command had no effect.
+//! - A watch has no gaps or duplicates, even when it resumes on another replica.
+//! - When the disk is almost full, writes are rejected before any data can be damaged. Reads continue.
+//! - Values that an [`Encryption`] encrypts on write are stored encrypted on every replica, and decrypted on read.
 //!
-//! The disk is an [`Engine`](engine::Engine): [`RocksEngine`](rocks::RocksEngine), or a
-//! simulator's. The network is a [`Dial`](dial::Dial) outwards and, inwards, whatever stream of
-//! connections the [`service`](Replica::service) is mounted on. No task blocks on the disk, and
-//! nothing here starts threads but the engine.
+//! Storage is an [`Engine`](engine::Engine): either [`RocksEngine`](rocks::RocksEngine) or the simulator's. Outgoing
+//! connections come from a [`Dial`](dial::Dial), and incoming ones from the listener that the
+//! [`service`](Replica::service) is mounted on. No task blocks on the disk, and only the engine starts threads.
 //!
-//! Deliberately not here: what the keys mean, TLS identities, and the decisions to change the
-//! membership and to compact.
+//! Out of scope: the meaning of keys, TLS identities, and deciding when to change the membership or to compact.
 
 #![forbid(unsafe_code)]
 

@@ -1,7 +1,7 @@
-//! One HTTP/2 connection to one peer, made when needed, kept while it works.
+//! The HTTP/2 connection to a peer, established on demand and reused until it fails.
 //!
-//! Not tonic's own channel: a dial must go on when its caller gives up, failed dials must be
-//! spaced out whoever asks, and a request must not wait in another queue.
+//! This replaces tonic's channel for three reasons: a dial must continue when its caller is cancelled, the backoff
+//! after a failed dial must apply to all callers, and requests must not wait in an additional queue.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -24,18 +24,18 @@ use crate::dial::Dial;
 use crate::member::Member;
 use crate::timing::Timing;
 
-/// First pause after a failed dial; doubles with each further one.
+/// Initial backoff after a failed dial. It doubles with each further failure.
 const INITIAL_DIAL_BACKOFF_MS: u64 = 25;
-/// Last pause: a peer that comes back is found within this.
+/// Maximum dial backoff. A peer that recovers is reconnected within this time.
 const MAX_DIAL_BACKOFF_MS: u64 = 800;
-/// Dials in a row that fail before the log says so: about a second.
+/// Number of consecutive dial failures, about one second's worth, before the peer is logged as unreachable.
 const FAILURES_BEFORE_WARNING: u32 = 4;
-/// The largest message between servers: a batch of entries of which one may be very large.
+/// Maximum size of a message between servers. It must fit a batch of entries, one of which may be very large.
 pub const MAX_MESSAGE_BYTES: usize = 64 << 20;
-/// What a peer may send ahead on one stream, and on the connection.
+/// HTTP/2 flow-control window of a stream. The connection window is twice this size.
 const WINDOW_BYTES: u32 = 4 << 20;
 
-/// The request never left this server.
+/// Error for a request that never left this server.
 #[derive(Clone, Debug)]
 pub struct NotSent(pub String);
 
@@ -47,17 +47,18 @@ impl fmt::Display for NotSent {
 
 impl Error for NotSent {}
 
-/// Names, in a request, the server that it is meant for. Another may answer at its address: one that came with a
-/// wiped disk and a new id, of which the sender has not heard. Did that one answer for its predecessor, it would
-/// have promised what the predecessor promised otherwise.
+/// Request header with the ID of the intended recipient. A different server may listen at the same address, for example
+/// one that rejoined with a wiped disk and a new ID that the sender does not know yet. If it responded in place of its
+/// predecessor, it could contradict that server's votes and acknowledgements.
 pub const SERVER_ID_HEADER: &str = "trireme-server-id";
-/// Names, in a request, the level of its forms: see [`form`](crate::form). Without it they are those of level 1, as all are
-/// that this release sends.
+/// Request header with the cluster version of the message encoding; see [`codec`](crate::codec). The default is version
+/// 1, which all messages of this release use.
 pub const ENCODING_VERSION_HEADER: &str = "trireme-level";
-/// The code of the refusal to answer for another server, or to read what only a later release can.
+/// Status code for rejecting a request that is addressed to another server, or that uses the encoding of a later
+/// release.
 pub const REJECTED_CODE: tonic::Code = tonic::Code::FailedPrecondition;
 
-/// Whether a failed call certainly never reached the peer.
+/// Returns true if a failed call definitely was not processed by the peer.
 pub fn not_sent(status: &tonic::Status) -> bool {
     if status.code() == REJECTED_CODE {
         return true;
@@ -72,14 +73,14 @@ pub fn not_sent(status: &tonic::Status) -> bool {
     false
 }
 
-/// The links to all peers, by id.
+/// The links to all peers, by server ID and purpose.
 pub struct Links {
     dial: Arc<dyn Dial>,
     timing: Timing,
     links: Mutex<BTreeMap<(u64, Purpose), Arc<Link>>>,
 }
 
-/// Snapshots have a connection of their own: they must not delay heartbeats.
+/// Snapshots use a separate connection so that they do not delay heartbeats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Purpose {
     Log,
@@ -107,7 +108,7 @@ impl Links {
         link.clone()
     }
 
-    /// Peers that have said that their disks are full.
+    /// Returns the peers that have reported a full disk.
     pub fn peers_with_full_disk(&self) -> Vec<u64> {
         let links = self
             .links
@@ -138,7 +139,7 @@ pub struct Link {
     dial: Arc<dyn Dial>,
     timing: Timing,
     state: Mutex<State>,
-    /// The peer refused entries for want of space.
+    /// True if the peer has reported that it is short of disk space.
     pub disk_full: AtomicBool,
 }
 
@@ -147,7 +148,7 @@ struct State {
     sender: Option<Sender>,
     dialing: Option<watch::Receiver<Dialed>>,
     failures: u32,
-    /// The log says that the peer cannot be reached.
+    /// True if the peer has been logged as unreachable.
     is_reported: bool,
     not_before: Option<Instant>,
 }
@@ -166,7 +167,7 @@ impl State {
 }
 
 impl Link {
-    /// Where the peer is now. Whoever holds the link goes on with the new address.
+    /// Updates the peer's address. Existing holders of the link use the new address from then on.
     fn update_member(&self, member: &Member) {
         let mut state = self.state();
         if state.member != *member {
@@ -175,7 +176,7 @@ impl Link {
     }
 
     pub fn client(self: &Arc<Self>) -> RaftClient<Connection> {
-        // The name is never resolved; HTTP/2 wants one.
+        // HTTP/2 requires an authority, but this name is never resolved.
         let origin = http::Uri::from_static("http://peer");
         RaftClient::with_origin(Connection(self.clone()), origin)
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
@@ -224,7 +225,7 @@ impl Link {
         dialed.clone().unwrap_or_else(|| Err(cancelled()))
     }
 
-    /// Ends by itself at its deadline.
+    /// Dials the peer, with a timeout, and publishes the result.
     async fn connect(self: Arc<Self>, result_sender: watch::Sender<Dialed>) {
         let deadline = Duration::from_millis(self.timing.dial_ms);
         let member = self.state().member.clone();
@@ -239,7 +240,7 @@ impl Link {
         {
             let mut state = self.state();
             if state.member != member {
-                // What was found at the old address says nothing about the new one.
+                // The peer's address changed during the dial, so the result does not apply.
                 drop(state);
                 result_sender.send_replace(Some(Err(NotSent(format!(
                     "the address of server {} has changed",
@@ -259,7 +260,7 @@ impl Link {
                     state.not_before = None;
                 }
                 Err(NotSent(error)) => {
-                    // Once, however long it lasts; not where it was only busy for a moment.
+                    // Log once per outage, and not at all if the peer was only briefly busy.
                     if state.failures == FAILURES_BEFORE_WARNING && !state.is_reported {
                         tracing::warn!(server = %member, %error, "peer is unreachable");
                         state.is_reported = true;
@@ -292,7 +293,7 @@ impl Link {
             .handshake(TokioIo::new(stream))
             .await
             .map_err(|error| error.to_string())?;
-        // Ends when the connection breaks, or when the last sender is gone.
+        // The task exits when the connection fails or the last sender is dropped.
         tokio::spawn(async move {
             if let Err(error) = connection.await {
                 tracing::debug!(%error, "connection to a peer closed");

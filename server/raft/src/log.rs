@@ -1,8 +1,7 @@
-//! The Raft log and the vote.
+//! Storage of the Raft log and the vote.
 //!
-//! Recent entries are also kept in memory, decoded: replication and applying read those, so that
-//! the disk is read only for followers that are behind. Entries stay in memory at least until they
-//! are on the disk, which is not waited for.
+//! Recent entries are also cached in memory, decoded. Replication and apply read from the cache, so the disk is read
+//! only for lagging followers. Appends do not wait for the disk, so an entry stays cached at least until it is durable.
 
 use std::collections::VecDeque;
 use std::fmt::Debug;
@@ -23,25 +22,25 @@ use crate::log_size::LogSize;
 pub const VOTE: &[u8] = b"vote";
 pub const PURGED: &[u8] = b"purged";
 
-/// Entries kept in memory besides those on disk: a few seconds of writes.
+/// Size limit of the cache for entries that are already durable. It holds a few seconds of writes.
 const MAX_CACHED_BYTES: usize = 4 << 20;
-/// Small entries cost memory beyond their bytes.
+/// Limit on the number of cached entries, because small entries use more memory than their size suggests.
 const MAX_CACHED_ENTRIES: usize = 4096;
-/// Entries that wait to be written: appending waits while there are more, for a disk that is slower
-/// than what arrives must not cost memory. A second of what the fastest network brings.
+/// Limit on the bytes waiting to be written. Appends block above it, so that a slow disk cannot cause unbounded memory
+/// use. It is about one second of traffic on the fastest network.
 const MAX_UNWRITTEN_BYTES: usize = 64 << 20;
-/// In one message to a follower, unless a single entry is larger.
+/// Maximum size of the entries in one message to a follower, unless a single entry is larger.
 const MAX_READ_BYTES: usize = 1 << 20;
 
 #[derive(Clone)]
 pub struct LogStore {
     engine: Arc<dyn Engine>,
     shared: Arc<Mutex<Shared>>,
-    /// Bytes of log that are kept at most, about.
+    /// Approximate size limit of the retained log.
     limit_bytes: u64,
-    /// The log has grown by a good part of that.
+    /// Notified when the log has grown by a segment, a fixed fraction of its size limit.
     grown: Arc<Notify>,
-    /// Fewer entries wait to be written.
+    /// Notified when pending entries have been written to disk.
     written: Arc<Notify>,
 }
 
@@ -50,7 +49,7 @@ struct Shared {
     vote: Option<Vote>,
     purged: Option<LogId>,
     last: Option<LogId>,
-    /// The newest entries, consecutive.
+    /// The newest entries, without gaps.
     recent: VecDeque<Entry>,
     recent_bytes: usize,
     unwritten_bytes: usize,
@@ -68,7 +67,7 @@ pub fn key(index: u64) -> Bytes {
     Bytes::copy_from_slice(&index.to_be_bytes())
 }
 
-/// Behind every index that can occur.
+/// A key that sorts after every possible log index.
 pub const END: [u8; 8] = [0xFF; 8];
 
 fn locked(shared: &Mutex<Shared>) -> MutexGuard<'_, Shared> {
@@ -78,7 +77,7 @@ fn locked(shared: &Mutex<Shared>) -> MutexGuard<'_, Shared> {
 }
 
 impl Shared {
-    /// True when the log has grown by a good part of its limit.
+    /// Adds an entry to the cache. Returns true if the log has grown by another segment.
     fn push(&mut self, entry: Entry) -> bool {
         let bytes = size(&entry) as u64;
         let grown = self.log_size.append(entry.log_id.index, bytes);
@@ -89,7 +88,8 @@ impl Shared {
         grown
     }
 
-    /// Entries up to this one are on the disk: memory keeps only the newest of them.
+    /// Evicts the oldest entries until the cache is within its limits. Only entries up to `written`, which are durable,
+    /// can be evicted.
     fn evict(&mut self, written: LogId) {
         while (self.recent.len() > MAX_CACHED_ENTRIES
             || (self.recent_bytes > MAX_CACHED_BYTES && self.recent.len() > 1))
@@ -117,7 +117,7 @@ impl Shared {
         self.recent.front().map(|entry| entry.log_id.index)
     }
 
-    /// Those in memory from `start` on, before `end`.
+    /// Returns the cached entries from `start` (inclusive) to `end` (exclusive).
     fn recent(&self, start: u64, end: u64) -> impl Iterator<Item = &Entry> {
         let first = self.first_recent().unwrap_or(u64::MAX);
         let skip = usize::try_from(start.saturating_sub(first)).unwrap_or(usize::MAX);
@@ -129,7 +129,7 @@ impl Shared {
 }
 
 impl LogStore {
-    /// Bytes of log beyond `limit_bytes` are to be purged as soon as a snapshot has them.
+    /// Opens the log. Entries beyond `limit_bytes` should be purged as soon as a snapshot covers them.
     pub fn open(engine: Arc<dyn Engine>, limit_bytes: u64) -> io::Result<LogStore> {
         let read = |key| engine.get(Column::Meta, key);
         let mut shared = Shared {
@@ -147,7 +147,7 @@ impl LogStore {
         })?;
         let last = engine.last(Column::Log)?;
         let last = last.map(|(_, bytes)| decode::<Entry>(&bytes)).transpose()?;
-        // A purge may have been written and the deletion of the entries lost, or the reverse.
+        // The purge marker may be durable while the deletion of the entries was lost, or the reverse.
         shared.last = last.map(|entry| entry.log_id).max(shared.purged);
         Ok(LogStore {
             engine,
@@ -158,12 +158,12 @@ impl LogStore {
         })
     }
 
-    /// Waits until the log has grown by a good part of its limit.
+    /// Waits until the log has grown by another segment.
     pub async fn grown(&self) {
         self.grown.notified().await;
     }
 
-    /// Bytes ever appended, and up to where to purge so that the limit is kept.
+    /// Returns the total bytes ever appended and, if the log exceeds its size limit, the index to purge up to.
     pub fn size_and_purge_index(&self) -> (u64, Option<u64>) {
         let shared = self.shared();
         (
@@ -172,7 +172,7 @@ impl LogStore {
         )
     }
 
-    /// The last entry that is gone.
+    /// Returns the ID of the last purged entry.
     pub fn purged(&self) -> Option<LogId> {
         self.shared().purged
     }
@@ -181,8 +181,8 @@ impl LogStore {
         locked(&self.shared)
     }
 
-    /// Entries from `start` before `end`, at least one if there is one, and not many more bytes
-    /// than `limit`.
+    /// Reads the entries from `start` (inclusive) to `end` (exclusive), stopping once they reach `limit` bytes. Returns
+    /// at least one entry if the range has any.
     pub fn read(&self, start: u64, end: u64, limit: usize) -> io::Result<Vec<Entry>> {
         let mut found: Vec<Entry> = Vec::new();
         let mut bytes = 0;
@@ -201,7 +201,7 @@ impl LogStore {
                     }
                     break;
                 }
-                // Memory may move on meanwhile; what it drops stays on the disk.
+                // The cache may advance after the lock is released, but evicted entries remain on disk.
                 first.min(end)
             };
             let mut decode_error = None;
@@ -229,7 +229,7 @@ impl LogStore {
         Ok(found)
     }
 
-    /// Writes behind all that is queued, and waits until that is durable.
+    /// Writes a batch after all queued writes, and waits until it is durable.
     async fn persist(&self, batch: Vec<Write>) -> io::Result<()> {
         let (done, persisted) = oneshot::channel();
         self.engine.persist(
@@ -243,7 +243,7 @@ impl LogStore {
             .unwrap_or_else(|_| Err(io::Error::other("the storage engine was closed")))
     }
 
-    /// Waits while too much waits to be written.
+    /// Applies backpressure: waits while too many bytes are pending to be written.
     async fn wait_for_capacity(&self) {
         loop {
             let written = self.written.notified();
@@ -363,7 +363,8 @@ impl RaftLogStorage<Types> for LogStore {
             column: Column::Log,
             key: key(index),
         };
-        // Waited for, so that nothing is applied in the place of an entry that is still there.
+        // Wait for the deletion, so that a replacement entry is never applied while the conflicting one is still on
+        // disk.
         self.persist((from..=last.index).map(delete).collect())
             .await?;
         let mut shared = self.shared();
@@ -393,8 +394,8 @@ impl RaftLogStorage<Types> for LogStore {
                 end: key(log_id.index + 1),
             },
         ];
-        // Not waited for: what a crash brings back is purged again, and a disk that fails stops the
-        // replica at its next entry.
+        // There is no need to wait. Entries that reappear after a crash are purged again, and a disk failure stops the
+        // replica at its next append.
         self.engine.persist(
             batch,
             Box::new(|result| {

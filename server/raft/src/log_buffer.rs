@@ -1,4 +1,4 @@
-//! The log over a disk that takes its time: what memory holds, and when appending waits.
+//! Tests of the log store on a slow disk: in-memory buffering and backpressure on appends.
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -16,14 +16,14 @@ use crate::entry::{Entry, LogId, Proposal, Types};
 use crate::log::LogStore;
 use crate::rocks::{Owner, RocksEngine};
 
-/// RocksDB that persists when it is told to.
+/// A RocksDB engine whose `persist` calls complete only when the test releases them.
 struct SlowEngine {
     disk: RocksEngine,
     waiting: Mutex<Vec<(Vec<Write>, Done)>>,
 }
 
 impl SlowEngine {
-    /// Ends the oldest wait, with this error or with success.
+    /// Completes the oldest pending `persist` call, with the given error or successfully.
     fn complete_one(&self, error: Option<io::Error>) {
         let (batch, done) = self.waiting.lock().unwrap().remove(0);
         match error {
@@ -125,7 +125,7 @@ fn entry(index: u64, bytes: usize) -> Entry {
     }
 }
 
-/// Appends entries of 1 MiB; the receiver hears of their durability.
+/// Appends entries of 1 MiB each. The returned receiver resolves when they are durable.
 async fn append(
     log: &mut LogStore,
     indexes: std::ops::Range<u64>,
@@ -150,7 +150,7 @@ async fn entries_are_readable_before_they_are_written() {
         engine,
         mut log,
     } = fixture();
-    // More than is kept of what is written.
+    // This exceeds the cache limit for durable entries.
     let durable = append(&mut log, 0..20).await;
     assert_eq!(engine.last(Column::Log).unwrap(), None);
     assert_eq!(indexes(&mut log, 20).await, (0..20).collect::<Vec<_>>());
@@ -170,7 +170,7 @@ async fn appending_waits_while_too_much_is_unwritten() {
     let first = append(&mut log, 0..64).await;
     let mut other = log.clone();
     let second = tokio::spawn(async move { append(&mut other, 64..65).await.await });
-    // It does all it can before this task runs again.
+    // Let the spawned task run until it blocks.
     tokio::task::yield_now().await;
     assert_eq!(engine.waiting.lock().unwrap().len(), 1);
     engine.complete_one(None);
@@ -200,7 +200,8 @@ async fn failed_write_is_reported_and_releases_backpressure() {
     append(&mut log, 64..65).await;
 }
 
-/// A leader applies what the others have written. Killed then, it would find more applied than its log has.
+/// A leader can apply entries that only its followers have synced. If they were not written first, a crash would leave
+/// its state ahead of its log.
 #[test]
 fn queued_writes_precede_unsynced_writes() {
     let directory = TempDir::new().unwrap();

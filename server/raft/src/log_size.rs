@@ -1,19 +1,19 @@
-//! How many bytes of log there are, and where: entries are counted by openraft, but one may be
-//! small or a thousand times as large.
+//! Tracks the size of the Raft log in bytes. openraft only counts entries, but their sizes can differ by a factor of a
+//! thousand.
 
 use std::collections::VecDeque;
 
-/// Of the limit that is watched: what is kept is known this exactly.
+/// Number of marks per size limit, which sets the precision of the tracked size.
 const MARKS_PER_LIMIT: u64 = 32;
 
-/// The end of a stretch of log.
+/// The end of a segment of the log.
 struct Mark {
     index: u64,
-    /// Bytes up to this entry, with it, since the beginning of time.
+    /// Total bytes ever appended, up to and including this entry.
     through: u64,
 }
 
-/// Marks in the log, some of its limit apart.
+/// Approximate size of the log, as a list of marks spaced a fraction of the size limit apart.
 #[derive(Default)]
 pub struct LogSize {
     marks: VecDeque<Mark>,
@@ -33,7 +33,8 @@ impl LogSize {
         }
     }
 
-    /// True when a mark was passed: time to look at the limit again.
+    /// Records an appended entry. Returns true if it completed a segment, in which case the caller should check the
+    /// size limit.
     pub fn append(&mut self, index: u64, bytes: u64) -> bool {
         self.end += bytes;
         let last = self.marks.back().map_or(self.start, |mark| mark.through);
@@ -45,7 +46,7 @@ impl LogSize {
         passed
     }
 
-    /// Forgets what comes from `index` on, to within a stretch.
+    /// Removes the entries from `index` onwards, with a precision of one segment.
     pub fn truncate(&mut self, index: u64) {
         while self.marks.back().is_some_and(|mark| mark.index >= index) {
             self.marks.pop_back();
@@ -53,7 +54,7 @@ impl LogSize {
         self.end = self.marks.back().map_or(self.start, |mark| mark.through);
     }
 
-    /// Forgets what comes up to `index`, with it, to within a stretch.
+    /// Removes the entries up to and including `index`, with a precision of one segment.
     pub fn purge(&mut self, index: u64) {
         while let Some(mark) = self.marks.front()
             && mark.index <= index
@@ -63,12 +64,12 @@ impl LogSize {
         }
     }
 
-    /// Bytes ever appended.
+    /// Returns the total number of bytes ever appended.
     pub fn appended(&self) -> u64 {
         self.end
     }
 
-    /// The index up to which to purge so that no more than `limit` bytes are kept, if there are more.
+    /// Returns the index up to which the log must be purged to fit in `limit` bytes, or `None` if it already fits.
     pub fn excess(&self, limit: u64) -> Option<u64> {
         if self.end - self.start <= limit {
             return None;
@@ -114,7 +115,7 @@ mod tests {
     fn one_large_entry_completes_a_segment() {
         let mut size = LogSize::new(320);
         assert!(size.append(1, 5000));
-        // It is the newest: there is nothing to keep besides it, and it may go once it is in a snapshot.
+        // The only entry exceeds the limit by itself, so it can be purged as soon as a snapshot covers it.
         assert_eq!(size.excess(320), Some(1));
     }
 }

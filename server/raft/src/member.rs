@@ -1,4 +1,4 @@
-//! The members of the cluster and what a replica says about itself.
+//! Cluster members, and the status that a replica reports.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -6,15 +6,16 @@ use std::fmt;
 use tokio::time::Instant;
 use trireme_state::{ClusterVersion, Revision};
 
-/// One server, as the membership in the Raft log records it. An id stands for a disk and what was promised on it: a server
-/// whose disk was wiped is removed and added under a new id, one that only moved keeps its own.
+/// A server as recorded in the Raft membership. A server ID identifies a disk and the votes and entries stored on it. A
+/// server whose disk was wiped must be removed and added under a new ID, whereas one that only changed its address
+/// keeps its ID.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Member {
-    /// The server's name, for people.
+    /// Human-readable name of the server.
     pub name: String,
-    /// Where other servers reach its Raft service, `host:port`.
+    /// Address of the Raft service for other servers, as `host:port`.
     pub peer_address: String,
-    /// Where clients reach its API, `host:port`.
+    /// Address of the API for clients, as `host:port`.
     pub api_address: String,
 }
 
@@ -58,36 +59,37 @@ pub struct ReplicaStatus {
     pub purged_index: u64,
     pub revision: Revision,
     pub compacted: Revision,
-    /// Every member, voter or learner.
+    /// All members, both voters and learners.
     pub members: BTreeMap<u64, Member>,
     pub voters: Vec<u64>,
-    /// A change of the voters is between its two steps: a majority of those before it has to agree, too.
+    /// True during joint consensus, when a quorum of the previous voters is also required.
     pub in_joint_consensus: bool,
     pub learners: Vec<u64>,
-    /// Watches that are open here.
+    /// Number of open watches on this replica.
     pub watchers: usize,
-    /// Proposals are refused here for want of disk space.
+    /// True if this replica rejects proposals because it is short of disk space.
     pub disk_full: bool,
-    /// What all members have agreed to understand, as far as this replica has applied.
+    /// The finalized cluster version, as of the last entry that this replica has applied.
     pub cluster_version: ClusterVersion,
-    /// The greatest level that this replica can apply.
+    /// The highest cluster version that this replica supports.
     pub max_cluster_version: ClusterVersion,
-    /// On the leader, while all members can apply more than is agreed on.
+    /// The scheduled finalization. Set only on the leader, while all members support a higher cluster version.
     pub finalization: Option<Finalization>,
     /// On the leader: members that have not responded recently, or not yet in this term.
     pub unresponsive: Vec<u64>,
-    /// On the leader: how far each other member's log is known to match, by id.
+    /// On the leader: the match index of each other member, by server ID.
     pub matched: BTreeMap<u64, u64>,
 }
 
-/// When the level rises, if every member answers then and still can apply it.
+/// A scheduled cluster version finalization. It happens only if every member responds at that time and still supports
+/// the version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Finalization {
     pub version: ClusterVersion,
     pub at: Instant,
 }
 
-/// Who leads, as far as this replica knows.
+/// The current leader and term, as known to this replica.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Leadership {
     pub leader: Option<u64>,

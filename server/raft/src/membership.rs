@@ -1,4 +1,4 @@
-//! Changes of the membership, made by the leader, asked for anywhere.
+//! Raft membership changes. Any server accepts a request and forwards it to the leader, which performs it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use crate::member::Member;
 use crate::message::{ChangeMessage, ChangeResponse, parse, payload};
 use crate::replica::Core;
 
-/// A new server is sent the whole state within this.
+/// Timeout of a membership change. It must allow for sending the whole state to a new server.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -58,7 +58,7 @@ impl Core {
         self.change(ChangeMessage::TransferLeader { to }).await
     }
 
-    /// While there is no leader, one is waited for, as [`propose`](Core::propose) does.
+    /// Performs a change through the leader. If there is no leader, waits for one as [`propose`](Core::propose) does.
     async fn change(self: &Arc<Self>, message: ChangeMessage) -> Result<(), MembershipError> {
         let deadline = Instant::now() + self.timing.propose();
         loop {
@@ -123,7 +123,7 @@ impl Core {
                     if self.timing.release == Release::First {
                         return change_response(self.raft.add_learner(id, member, true).await);
                     }
-                    // On its own, so that nobody who stops waiting leaves it half done.
+                    // Run in a separate task, so that a cancelled caller cannot leave the change half done.
                     let adding = self.tasks.spawn(self.clone().add_as_leader(id, member));
                     adding
                         .await
@@ -150,7 +150,7 @@ impl Core {
         }
     }
 
-    /// A member that has another address or name now.
+    /// Updates the address or name of an existing member.
     async fn update_member_as_leader(&self, id: u64, member: Member) -> ChangeResponse {
         let nodes = BTreeMap::from([(id, member.clone())]);
         let changed = self
@@ -158,7 +158,7 @@ impl Core {
             .change_membership(ChangeMembers::SetNodes(nodes), true)
             .await;
         if changed.is_ok() && id != self.id {
-            // openraft goes on with the links that it has.
+            // openraft keeps using its existing links, so update their addresses.
             for purpose in [Purpose::Log, Purpose::Snapshot] {
                 self.links.get(id, &member, purpose);
             }
@@ -239,7 +239,7 @@ pub fn change_response<T>(result: Result<T, ChangeError>) -> ChangeResponse {
                 leader: to.leader_id,
             }
         }
-        // It was meant for this server's leadership in an earlier term.
+        // The change was bound to an earlier term of this server's leadership.
         Err(RaftError::APIError(ClientWriteError::PreconditionFailed(_))) => {
             ChangeResponse::NotLeader { leader: None }
         }

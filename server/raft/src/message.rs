@@ -1,4 +1,4 @@
-//! What servers say to each other beside openraft's own messages.
+//! RPC messages between servers, in addition to those that openraft defines.
 
 use bytes::Bytes;
 use tonic::Status;
@@ -14,7 +14,7 @@ pub enum VoteMessage {
     PreVote(openraft::raft::VoteRequest<Types>),
 }
 
-/// First message of a snapshot.
+/// First message of an InstallSnapshot stream.
 pub struct SnapshotHeader {
     pub vote: Vote,
     pub meta: SnapshotMeta,
@@ -30,15 +30,15 @@ pub enum ProposeResponse {
         index: u64,
         reply: Reply,
     },
-    /// Not proposed.
+    /// The command was not proposed because the recipient is not the leader.
     NotLeader {
         leader: Option<u64>,
     },
-    /// Not proposed.
+    /// The command was not proposed because of a lack of disk space.
     DiskFull {
         reason: String,
     },
-    /// Perhaps proposed.
+    /// The command may have been proposed.
     Unknown {
         reason: String,
     },

@@ -1,4 +1,4 @@
-//! openraft's network: sends its messages over the links.
+//! Implementation of openraft's network traits on top of the peer links.
 
 use std::future::Future;
 use std::io;
@@ -29,11 +29,11 @@ use crate::message::{SnapshotHeader, VoteMessage, parse, payload};
 use crate::state_machine::{Snapshot, SnapshotData};
 use crate::timing::Timing;
 
-/// A piece of a snapshot's file.
+/// Size of a chunk of a snapshot file.
 const CHUNK_BYTES: usize = 256 << 10;
-/// Pieces sent ahead of what the connection has taken.
+/// Number of snapshot chunks that are read ahead of the connection.
 const CHUNKS_AHEAD: usize = 4;
-/// Between attempts at a peer that cannot be reached; the link spaces out dials besides.
+/// Backoff between attempts to reach an unreachable peer. The link applies its own dial backoff as well.
 const RETRY_BACKOFF_MS: [u64; 4] = [10, 25, 50, 100];
 
 pub struct Network {
@@ -100,7 +100,7 @@ fn rpc_error(status: Status) -> RpcError {
 }
 
 impl PeerNetwork {
-    /// One question with one answer, within a time that covers a new connection.
+    /// Runs a unary RPC with a timeout that is long enough to establish a new connection.
     async fn call_with_timeout<T, F>(&self, option: &RPCOption, call: F) -> Result<T, RpcError>
     where
         F: Future<Output = Result<T, Status>>,
@@ -131,9 +131,9 @@ impl PeerNetwork {
     }
 }
 
-/// Lets everybody else run before a request that brings no entries, only how far the log is committed:
-/// the answer to who proposed goes out first. By then there may be another request, which brings
-/// that too and goes in its place.
+/// Yields before sending a request that has no entries and only advances the commit index, so that the response to the
+/// proposer is sent first. If another request that carries the same commit index has arrived by then, it is sent
+/// instead.
 fn defer_commit_updates<S>(requests: S) -> impl Stream<Item = AppendEntriesRequest<Types>> + Send
 where
     S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin,
@@ -203,8 +203,8 @@ impl RaftNetworkV2<Types> for PeerNetwork {
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
         async move {
-            // openraft's back-off sleeps within this stream; a client that fails to connect would
-            // never poll it, and the caller would spin.
+            // openraft's backoff sleeps inside this stream, so poll it before connecting. Otherwise a failed connection
+            // would skip the backoff and the caller would spin.
             let Some(first) = input.next().await else {
                 return Ok(stream::empty().boxed());
             };
@@ -261,7 +261,7 @@ impl RaftNetworkV2<Types> for PeerNetwork {
         };
         let first = SnapshotChunk {
             header: encode(&header),
-            // No snapshot is of a greater one than was applied.
+            // A snapshot's cluster version is never higher than that of the applied state.
             level: self.applied.progress().cluster_version,
             ..SnapshotChunk::default()
         };
@@ -271,7 +271,7 @@ impl RaftNetworkV2<Types> for PeerNetwork {
         let mut client = self.link.client();
         let stream = tokio_stream::wrappers::ReceiverStream::new(receiver);
         let installing = async move {
-            // Both end with the other: a broken connection closes the channel.
+            // Each side terminates the other: a broken connection closes the channel.
             let (sent, response) = tokio::join!(sending, client.install_snapshot(stream));
             let response = response.map_err(rpc_error)?.into_inner();
             sent.map_err(|error| RPCError::Network(NetworkError::from_string(error)))?;
@@ -356,7 +356,7 @@ mod tests {
         LogId::new(term, index)
     }
 
-    /// Follows the entry at `after`, brings those up to `last`, and says what is committed.
+    /// Builds a request with the entries after `after` up to `last`, and the given commit index.
     fn request(after: u64, last: u64, committed: u64) -> AppendEntriesRequest<Types> {
         let blank = |index| Entry {
             log_id: log_id(index),
@@ -370,7 +370,7 @@ mod tests {
         }
     }
 
-    /// Each request as it goes out: after which entry, how many, what is committed.
+    /// Returns the previous log index, the number of entries and the commit index of each request that is sent.
     async fn sent(requests: Vec<AppendEntriesRequest<Types>>) -> Vec<(u64, usize, u64)> {
         let index = |id: Option<LogId>| id.map_or(0, |id| id.index);
         defer_commit_updates(stream::iter(requests))

@@ -1,7 +1,8 @@
-//! Proposals on their way into Raft, several at a time.
+//! The leader's proposal queue, which submits proposals to openraft in batches.
 //!
-//! Were every proposal given to openraft by its own task, openraft would run after each of them, and write, send and sync it
-//! by itself, however many others are ready. So one task takes them in by [rounds](crate::gather), and openraft merges each.
+//! If each task submitted its own proposal, openraft would run after each one and write, replicate and sync it
+//! separately, even when others are ready. Instead, one task submits them in [batches](crate::batch_delay), and
+//! openraft merges each batch.
 
 use openraft::Raft;
 use openraft::async_runtime::WatchReceiver;
@@ -16,7 +17,7 @@ use crate::batch_delay::Batcher;
 use crate::entry::{Proposal, Types};
 use crate::state_machine::StateMachine;
 
-/// Tells the outcome; broken when Raft has stopped.
+/// Receives the outcome of a proposal. The channel is closed without a value if Raft has stopped.
 pub type WriteReceiver = OneshotReceiverOf<Types, ClientWriteResult<Types>>;
 
 struct PendingProposal {
@@ -24,12 +25,12 @@ struct PendingProposal {
     responder: ProgressResponder<Types, ClientWriteResult<Types>>,
 }
 
-/// Where proposals are handed in.
+/// Sending half of the proposal queue.
 pub struct ProposalQueue {
     queue: mpsc::Sender<PendingProposal>,
 }
 
-/// The other end, for the task that takes them in.
+/// Receiving half of the proposal queue, owned by the task that submits proposals to openraft.
 pub struct ProposalWorker {
     batches: Batcher<PendingProposal>,
 }
@@ -40,21 +41,21 @@ impl ProposalQueue {
         (ProposalQueue { queue }, ProposalWorker { batches: rounds })
     }
 
-    /// Queues a proposal, waiting while there are too many.
+    /// Queues a proposal, waiting while the queue is full.
     pub async fn enqueue(&self, proposal: Proposal) -> WriteReceiver {
         let (responder, written) = ProgressResponder::complete_only();
         let pending = PendingProposal {
             proposal,
             responder,
         };
-        // Nobody takes it in after a stop: the dropped responder says so.
+        // After shutdown the send fails and drops the responder, which the caller sees as a closed channel.
         self.queue.send(pending).await.ok();
         written
     }
 }
 
 impl ProposalWorker {
-    /// Hands over what arrives until `stop`, or until Raft itself has stopped.
+    /// Submits queued proposals to openraft until `stop` is cancelled or Raft stops.
     pub async fn run(
         mut self,
         raft: Raft<Types, StateMachine>,

@@ -1,4 +1,4 @@
-//! Proposals and linearizable reads, on the leader and on its way to it.
+//! Proposals and linearizable reads, handled locally on the leader and forwarded from followers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,18 +18,20 @@ use crate::link::{Purpose, not_sent};
 use crate::message::{ProposeMessage, ProposeResponse, ReadIndexResponse, parse, payload};
 use crate::replica::Core;
 
-/// A log entry. Kubernetes' largest object is 1.5 MiB; a transaction of many smaller ones fits.
+/// Maximum size of a log entry. The largest Kubernetes object is 1.5 MiB, and a transaction of many smaller objects
+/// also fits.
 pub const MAX_COMMAND_BYTES: usize = 8 << 20;
-/// Between attempts while there is no leader and nothing is heard of one.
+/// Interval between attempts while there is no leader and the leadership does not change.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The same where others have waited in vain: nobody is kept, nor let come back at once.
+/// Time to wait for a leader once the quorum is known to be lost. The request then fails, so clients neither block for
+/// long nor retry in a tight loop.
 const NO_QUORUM_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How one attempt ended.
+/// Outcome of one attempt.
 enum Attempt<T> {
     Done(T),
-    /// Nothing was done; try again.
+    /// The attempt had no effect and can be retried.
     Retry(String),
 }
 
@@ -52,7 +54,7 @@ impl Core {
         loop {
             match self.try_propose(&encoded.0, deadline).await? {
                 Attempt::Done((index, reply)) => {
-                    // The command has its outcome; being late here only delays reading it here.
+                    // The command is already committed. A timeout here only delays its visibility on this replica.
                     self.wait_applied(index, deadline).await;
                     return Ok(reply);
                 }
@@ -65,13 +67,14 @@ impl Core {
         }
     }
 
-    /// Refuses what not every member understands. The level never falls, so what this replica has seen of it holds.
+    /// Rejects a command that requires a higher cluster version than the finalized one. The cluster version never
+    /// decreases, so a value that this replica has seen stays sufficient.
     async fn check_cluster_version(
         self: &Arc<Self>,
         needed: ClusterVersion,
     ) -> Result<(), ProposeError> {
         if needed > self.cluster_version() {
-            // It may have risen already, and this replica be behind.
+            // The version may already be finalized and this replica may be lagging.
             self.read_barrier().await.ok();
         }
         match self.cluster_version() {
@@ -90,17 +93,18 @@ impl Core {
         }
     }
 
-    /// Why there will be no leader any more, as far as this replica is concerned.
+    /// Returns the reason if this replica has stopped and will never learn of a leader.
     fn stop_reason(&self) -> Option<&'static str> {
         if self.stop.is_cancelled() {
             return Some("shutting down");
         }
-        // Nobody tells of leaders any more.
+        // The leadership channel is closed when Raft stops.
         let raft_stopped = self.leadership.has_changed().is_err();
         raft_stopped.then_some("Raft has stopped, possibly after a failed disk write")
     }
 
-    /// Waits for news of a leader, or a little; false when there is no time left, or nothing to wait for.
+    /// Waits for a leadership change or for the retry interval. Returns false if the deadline has passed or retrying is
+    /// pointless.
     pub async fn wait_before_retry(&self, deadline: Instant) -> bool {
         let mut leadership = self.leadership.clone();
         leadership.mark_unchanged();
@@ -114,7 +118,7 @@ impl Core {
             () = self.stop.cancelled() => return false,
             changed = tokio::time::timeout(pause, leadership.changed()) => match changed {
                 Ok(Ok(())) => {}
-                // An end is no news to come back with at once, again and again.
+                // Do not treat a closed channel as a change, or the caller would spin.
                 Ok(Err(_)) => return false,
                 Err(_) if lost => return false,
                 Err(_) => {}
@@ -192,7 +196,7 @@ impl Core {
     pub async fn propose_as_leader(&self, command: Bytes) -> ProposeResponse {
         if let Some(reason) = self.disk_full_reason() {
             return match self.transfer_target() {
-                // It leads in a moment.
+                // Leadership is about to be transferred, so let the caller retry.
                 Some(_) => ProposeResponse::NotLeader { leader: None },
                 None => ProposeResponse::DiskFull { reason },
             };
@@ -228,7 +232,7 @@ impl Core {
         }
     }
 
-    /// Why proposals are refused for want of disk space, if they are.
+    /// Returns the reason if proposals must be rejected for lack of disk space.
     fn disk_full_reason(&self) -> Option<String> {
         if self.space.low() {
             let reserve = crate::disk_space::RESERVE_BYTES >> 20;
@@ -247,7 +251,7 @@ impl Core {
         })
     }
 
-    /// Whether the voters are a quorum also without these.
+    /// Returns true if the voters that are not in `left_out` still form a quorum.
     pub fn is_quorum_without(&self, left_out: &[u64]) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -263,7 +267,8 @@ impl Core {
         let core = self.clone();
         let confirm = move || {
             let core = core.clone();
-            // A round serves whoever waits then: it has a time of its own, not that of the read that began them all.
+            // A confirmation round serves all reads that wait for it, so it gets its own deadline rather than that of
+            // the first read.
             async move { core.confirm(Instant::now() + core.timing.read()).await }
         };
         let waiting = self.read_index_batcher.wait(&self.tasks, confirm);
@@ -288,7 +293,7 @@ impl Core {
         }
     }
 
-    /// Asks the leader, wherever it is, until the deadline.
+    /// Requests a read index from the current leader, retrying until the deadline.
     async fn confirm(&self, deadline: Instant) -> Result<u64, ReadError> {
         loop {
             let leader = self.leadership.borrow().leader;
@@ -323,7 +328,7 @@ impl Core {
             return ReadIndexResponse::NotLeader { leader: None };
         };
         let mut client = self.links.get(leader, &member, Purpose::Log).client();
-        // A leader that died is replaced long before this.
+        // A dead leader is replaced well within this time.
         let limit = deadline.min(Instant::now() + 2 * self.timing.election());
         match tokio::time::timeout_at(limit, client.read_index(Payload::default())).await {
             Ok(Ok(response)) => {
@@ -341,7 +346,7 @@ impl Core {
     }
 
     pub async fn read_index_as_leader(&self) -> ReadIndexResponse {
-        // A leader that has lost its quorum, or its leadership, will not be confirmed any more.
+        // A leader that has lost its quorum or its leadership is never confirmed, so limit the wait.
         let limit = self.timing.election();
         let confirmed = self.raft.get_read_log_id(ReadPolicy::ReadIndex);
         match tokio::time::timeout(limit, confirmed).await {

@@ -14,7 +14,7 @@ use crate::entry::Types;
 use crate::message::ChangeResponse;
 use crate::replica::Core;
 
-/// Shorter than a heartbeat interval, so that a check adds no noticeable delay.
+/// Shorter than a heartbeat interval, so that polling adds no noticeable delay to a check.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Returns true if the peer has acknowledged a message that this leader sent after `since`.

@@ -1,6 +1,8 @@
-//! Whether this server is part of a cluster that works: it has heard from a leader, or as the leader from a quorum.
+//! Quorum health: whether this server has recently received a message from a leader or, as the leader, acknowledgements
+//! from a quorum.
 //!
-//! One that is not lets nobody wait for what does not come. Its clients go on at another server.
+//! A server that has lost contact with the quorum fails requests quickly, so that its clients can fail over to another
+//! server.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -14,7 +16,7 @@ use crate::replica::Core;
 
 pub struct LeaderContact {
     start: Instant,
-    /// When a leader was last heard, in milliseconds from the start.
+    /// Time of the last message from a leader, in milliseconds since `start`.
     last_contact_ms: AtomicU64,
 }
 
@@ -28,7 +30,7 @@ impl Default for LeaderContact {
 }
 
 impl LeaderContact {
-    /// A leader has just been heard.
+    /// Records that a message from a leader has just arrived.
     pub fn record(&self) {
         let now_ms = self.start.elapsed().as_millis() as u64;
         self.last_contact_ms.store(now_ms, Ordering::Relaxed);
@@ -55,7 +57,8 @@ impl Core {
             .collect()
     }
 
-    /// For longer than a proposal waits for a leader, there has been none, or it has had no quorum.
+    /// Returns true if this server has had no leader, or has been the leader without a quorum, for longer than the
+    /// proposal timeout.
     pub fn has_lost_quorum(&self) -> bool {
         let is_leader = self.leadership.borrow().is_leader;
         let since_contact = match is_leader {

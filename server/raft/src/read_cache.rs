@@ -1,7 +1,7 @@
-//! Answers to reads that many writes make and few change, such as of a namespace and its quotas.
+//! Cache for reads that many writes perform and few invalidate, such as a namespace and its quotas.
 //!
-//! Never older than the store: applying says which keys it will write before it does, and what was read before that is not
-//! kept after it.
+//! An entry is never staler than the store: the state machine announces the keys that it will write, and results that
+//! were read before that are dropped.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -11,11 +11,12 @@ use trireme_state::{RangeError, RangeReply, RangeRequest, Revision};
 
 use crate::rocks::locked;
 
-/// Of one answer: whoever reads more spends his time on its content.
+/// Largest reply that is cached. For larger ones, processing the content costs more than the read.
 const MAX_REPLY_BYTES: usize = 16 << 10;
-/// Of all: enough for a thousand namespaces. With more, all are forgotten, and those in use come back.
+/// Total size of the cache, enough for a thousand namespaces. When it is exceeded, the cache is cleared and refills
+/// with the entries in use.
 const MAX_TOTAL_BYTES: usize = 2 << 20;
-/// What an answer, and each key in it, costs beside its bytes.
+/// Estimated memory overhead of each reply and of each key in it.
 const OVERHEAD_BYTES: usize = 128;
 
 #[derive(Default)]
@@ -23,10 +24,10 @@ pub struct ReadCache(Mutex<Entries>);
 
 #[derive(Default)]
 struct Entries {
-    /// By place: a key, or a prefix that ends with a slash.
+    /// Cached replies by key, or by a prefix that ends with a slash.
     replies: BTreeMap<Bytes, RangeReply>,
     bytes: usize,
-    /// The revision that the store has, or is about to.
+    /// The revision that the store has reached or is about to reach.
     announced: Revision,
 }
 
@@ -39,7 +40,8 @@ fn bytes_of(key: &[u8], reply: &RangeReply) -> usize {
 }
 
 impl ReadCache {
-    /// What is at a place now. `applied` is a revision that the store had before this call.
+    /// Returns the current value of a key or prefix. `applied` is a revision that the store had reached before this
+    /// call.
     pub fn read(
         &self,
         key: &[u8],
@@ -76,7 +78,8 @@ impl ReadCache {
         Ok(reply)
     }
 
-    /// Before a write that changes these keys and brings the store to `revision`.
+    /// Invalidates the entries for these keys. Call it before the write that changes them and advances the store to
+    /// `revision`.
     pub fn invalidate<'a>(&self, revision: Revision, keys: impl Iterator<Item = &'a [u8]>) {
         let mut entries = locked(&self.0);
         entries.announced = revision;
@@ -88,7 +91,7 @@ impl ReadCache {
         }
     }
 
-    /// Before the store is replaced as a whole: nothing is kept until the next write.
+    /// Clears the cache and disables it until the next write. Call it before a snapshot install replaces the store.
     pub fn suspend(&self) {
         *locked(&self.0) = Entries {
             announced: Revision::MAX,
@@ -109,7 +112,7 @@ impl Entries {
 mod tests {
     use super::*;
 
-    /// Whether the store, which is at `revision`, had to be asked.
+    /// Performs a read and returns true if it missed the cache. The store is at `revision`.
     fn misses(cache: &ReadCache, key: &str, revision: Revision) -> bool {
         let mut missed = false;
         let reply = cache.read(key.as_bytes(), revision, |_| {

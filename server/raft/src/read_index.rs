@@ -1,7 +1,7 @@
-//! Sharing one confirmation of leadership among the reads that wait for one.
+//! ReadIndex batching: concurrent linearizable reads share one confirmation of leadership.
 //!
-//! A read may use any confirmation that began after it arrived. So while one is under way, all
-//! reads that arrive wait together for the next.
+//! A read may use any confirmation that started after the read arrived. All reads that arrive while a confirmation is
+//! in flight therefore wait for the next one together.
 
 use std::future::Future;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -11,7 +11,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::error::ReadError;
 
-/// The log index to wait for.
+/// The read index: the log index that must be applied before the read is served.
 pub type Confirmed = Result<u64, ReadError>;
 type Round = watch::Sender<Option<Confirmed>>;
 
@@ -23,7 +23,7 @@ pub struct ReadIndexBatcher {
 #[derive(Default)]
 struct State {
     running: bool,
-    /// The round that has not begun.
+    /// The next confirmation round, which has not started yet.
     next: Option<Round>,
 }
 
@@ -34,7 +34,7 @@ impl ReadIndexBatcher {
             .unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 
-    /// Waits for a confirmation that begins after this call.
+    /// Waits for a leadership confirmation that starts after this call, and returns its read index.
     pub async fn wait<F, R>(self: &Arc<Self>, tasks: &TaskTracker, confirm: F) -> Confirmed
     where
         F: Fn() -> R + Send + 'static,

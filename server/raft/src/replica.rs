@@ -1,4 +1,4 @@
-//! The replica: everything put together, and what the rest of a server sees of it.
+//! The Raft replica: wires the components together and provides the API that the rest of the server uses.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -40,33 +40,33 @@ use crate::state_machine::{StateMachine, await_callback};
 use crate::timing::Timing;
 use crate::watch::Watch;
 
-/// Entries that a replica has are applied within this, where its disk is not slow as well as full.
+/// Time within which a replica applies the entries that it already has, unless its disk is slow as well as full.
 const APPLY_GRACE_PERIOD: Duration = Duration::from_millis(250);
 
 /// Where the replica keeps its data.
 pub enum Storage {
-    /// RocksDB in this directory, made when absent.
+    /// RocksDB in this directory, which is created if it does not exist.
     Directory(PathBuf),
-    /// Another engine, as the simulator's.
+    /// A custom engine, such as the simulator's.
     Engine(Arc<dyn Engine>),
 }
 
 pub struct ReplicaConfig {
-    /// Never used again for another or a wiped disk.
+    /// The server ID. It must never be reused for another disk or a wiped one.
     pub id: u64,
     pub storage: Storage,
     pub dial: Arc<dyn Dial>,
     pub timing: Timing,
-    /// Asked for free disk space instead of the engine.
+    /// Overrides the engine as the source of the free disk space.
     pub free_space: Option<FreeSpace>,
-    /// The cluster's name, if it has one: a store or a server of another is refused.
+    /// The cluster ID, if known. Stores and peers of another cluster are rejected.
     pub cluster: Option<String>,
-    /// The cluster counts on this server: its store cannot be empty.
+    /// True if this server is already a cluster member, in which case an empty store is an error.
     pub member: bool,
 }
 
 impl ReplicaConfig {
-    /// A replica without peers: for a single server, and for tests.
+    /// Returns the configuration of a replica without peers, for a single server or a test.
     pub fn single(id: u64, directory: impl Into<PathBuf>) -> Self {
         ReplicaConfig {
             id,
@@ -86,7 +86,7 @@ pub struct Replica {
     encryption: OnceLock<Arc<dyn Encryption>>,
 }
 
-/// Shared with the service and with background tasks.
+/// Replica state shared with the gRPC service and the background tasks.
 pub(crate) struct Core {
     pub id: u64,
     pub raft: Raft<Types, StateMachine>,
@@ -100,9 +100,9 @@ pub(crate) struct Core {
     pub timing: Timing,
     pub read_index_batcher: Arc<ReadIndexBatcher>,
     pub cluster: Option<String>,
-    /// Held while a member is added or the level raised.
+    /// Held while a member is added or a cluster version is finalized.
     pub version_lock: tokio::sync::Mutex<()>,
-    /// When the level rises, as far as this replica, the leader, knows.
+    /// The scheduled cluster version finalization, if this replica is the leader.
     pub finalization: watch::Sender<Option<Finalization>>,
     pub leadership: watch::Receiver<Leadership>,
     pub tasks: TaskTracker,
@@ -116,15 +116,15 @@ fn raft_config(timing: &Timing) -> Result<Config, OpenError> {
         election_timeout_min: timing.election_min_ms,
         election_timeout_max: timing.election_max_ms,
         enable_pre_vote: Some(true),
-        // A leader that restarted must win an election: in its old term it could append a second
-        // entry at an index where its unsynced first one is already committed by the others.
+        // A restarted leader must win a new election. In its old term, it could append a different entry at an index
+        // where the followers have already committed an entry that it lost before syncing.
         enable_leader_restore: Some(timing.restores_leader()),
         max_payload_entries: 512,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(timing.snapshot_entries),
         max_in_snapshot_log_to_keep: timing.keep_entries,
-        // A follower is sent a snapshot only when the entries it needs are gone.
+        // A follower is sent a snapshot only when the entries that it needs have been purged.
         replication_lag_threshold: u64::MAX / 2,
-        // Deletions in the store come cheaper by the range.
+        // Purge in batches, because range deletions are cheaper for the store.
         purge_batch_size: (timing.snapshot_entries / 4).clamp(1, 256),
         ..Config::default()
     };
@@ -134,8 +134,8 @@ fn raft_config(timing: &Timing) -> Result<Config, OpenError> {
 }
 
 impl Replica {
-    /// Opens or makes the store and starts Raft. A new store does nothing until
-    /// [`initialize`](Self::initialize) or until a leader adds this server.
+    /// Opens or creates the store and starts Raft. A new replica is idle until [`initialize`](Self::initialize) is
+    /// called or a leader adds this server.
     pub fn open(config: ReplicaConfig) -> BoxFuture<'static, Result<Arc<Replica>, OpenError>> {
         Box::pin(async move {
             let ReplicaConfig {
@@ -229,7 +229,8 @@ impl Replica {
         })
     }
 
-    /// Lets everything that is written and read here pass through `sealing`: to be said before anything is, and once.
+    /// Enables encryption at rest for all reads and writes on this replica. Call it once, before the first read or
+    /// write.
     pub fn set_encryption(&self, encryption: Arc<dyn Encryption>) {
         self.encryption.set(encryption).ok();
     }
@@ -238,13 +239,13 @@ impl Replica {
         self.encryption.get().map(|encryption| &**encryption)
     }
 
-    /// The Raft service for this server's peers, to be mounted on the peer listener.
+    /// Returns the Raft gRPC service, to be mounted on the peer listener.
     pub fn service(&self) -> RaftServer<RaftService> {
         RaftService::server(self.core.clone())
     }
 
-    /// Replicates and applies a command, through the leader wherever that is. When it returns, the
-    /// command is also applied here: what is read next from this replica includes it.
+    /// Replicates and applies a command, forwarding it to the leader if necessary. On return the command is also
+    /// applied locally, so subsequent reads from this replica include it.
     pub fn propose(&self, command: Command) -> BoxFuture<'_, Result<Reply, ProposeError>> {
         let Some(encryption) = self.encryption() else {
             return Box::pin(self.core.propose(command));
@@ -262,19 +263,19 @@ impl Replica {
         })
     }
 
-    /// After this, a read from this replica includes everything that was acknowledged anywhere
-    /// before the call. Returns the revision that is then readable.
+    /// Waits until this replica has applied every write that was acknowledged by any server before the call
+    /// (ReadIndex). Returns the revision that is then readable.
     pub fn read_barrier(&self) -> BoxFuture<'_, Result<Revision, ReadError>> {
         Box::pin(self.core.read_barrier())
     }
 
-    /// Keys as this replica has them, at a revision.
+    /// Reads a key range at a revision from the local store.
     pub fn range(&self, request: &RangeRequest) -> Result<RangeReply, RangeError> {
         self.range_raw(request).map(|reply| self.decrypted(reply))
     }
 
-    /// The newest of one key, or of all below a `place` that ends with a slash; for what is read far more often than it
-    /// changes, which is answered from memory until it does.
+    /// Returns the current value of a key, or of all keys under a prefix that ends with a slash. The result is cached
+    /// until it changes, so use this for data that is read far more often than written.
     pub fn cached_range(&self, key: &[u8]) -> Result<RangeReply, RangeError> {
         let read = |request: &RangeRequest| self.range_raw(request);
         let reply = self
@@ -292,7 +293,7 @@ impl Replica {
         reply
     }
 
-    /// A [range](Self::range) with the values as they lie in the store.
+    /// Reads a [range](Self::range) with the values as stored, without decrypting them.
     pub fn range_raw(&self, request: &RangeRequest) -> Result<RangeReply, RangeError> {
         let mut reply = Err(RangeError::Storage(
             "the storage engine did not provide a view of the state".into(),
@@ -303,12 +304,12 @@ impl Replica {
         reply
     }
 
-    /// The newest revision applied here.
+    /// Returns the latest revision that this replica has applied.
     pub fn revision(&self) -> Revision {
         self.core.applied.progress().revision
     }
 
-    /// Waits until this replica has applied a revision; false when it has not within the limit.
+    /// Waits until this replica has applied a revision. Returns false on timeout.
     pub async fn wait_for_revision(&self, revision: Revision, limit: Duration) -> bool {
         let mut progress = self.core.applied.subscribe();
         let reached = progress.wait_for(|progress| progress.revision >= revision);
@@ -318,13 +319,13 @@ impl Replica {
         }
     }
 
-    /// The oldest revision that can be read.
+    /// Returns the oldest revision that can be read.
     pub fn compacted(&self) -> Revision {
         self.core.applied.progress().compacted
     }
 
-    /// Everything that happens to keys from `start` to `end` (empty: the one key) after a
-    /// revision, which may also be one that this replica has not reached.
+    /// Watches the keys from `start` to `end`, or only `start` if `end` is empty, for events after a revision. The
+    /// revision may be one that this replica has not reached yet.
     pub fn watch(&self, start: Bytes, end: Bytes, after: Revision) -> Result<Watch, RangeError> {
         let core = &self.core;
         let progress = Duration::from_millis(core.timing.progress_ms);
@@ -339,7 +340,7 @@ impl Replica {
         )
     }
 
-    /// A hash over the whole state, and the log index it is the state at.
+    /// Returns the applied log index and a hash of the whole state at that index.
     pub fn digest(&self) -> Result<(u64, [u8; 32]), RangeError> {
         loop {
             let before = self.core.applied.progress();
@@ -356,7 +357,7 @@ impl Replica {
         }
     }
 
-    /// Lends the whole state as it is now, unchanging.
+    /// Calls `read` with a consistent, immutable view of the current state.
     pub fn with_state(&self, read: &mut dyn FnMut(&dyn trireme_state::View)) {
         self.core.engine.with_state(read);
     }
@@ -369,13 +370,13 @@ impl Replica {
         self.core.status()
     }
 
-    /// What all members have agreed to understand, as far as this replica has applied.
+    /// Returns the finalized cluster version, as of the last entry that this replica has applied.
     pub fn cluster_version(&self) -> ClusterVersion {
         self.core.cluster_version()
     }
 
-    /// Lets a new cluster, of this server alone and with nothing stored, begin at the greatest level that it knows: there
-    /// is no release to go back to. False where it has to be tried again.
+    /// Finalizes the highest supported cluster version in a new, empty single-server cluster, which has no older
+    /// release to roll back to. Returns false if the call must be retried.
     pub fn start_at_max_cluster_version(&self) -> BoxFuture<'_, bool> {
         Box::pin(self.core.start_at_max_cluster_version())
     }
@@ -391,12 +392,12 @@ impl Replica {
         tokio::time::timeout(limit, known).await.ok()?.ok()?.leader
     }
 
-    /// What the membership says about a server.
+    /// Returns the membership record of a server.
     pub fn member(&self, id: u64) -> Option<Member> {
         self.core.member(id)
     }
 
-    /// Whether this store has ever been part of a cluster.
+    /// Returns true if this store has ever been part of a cluster.
     pub fn is_initialized(&self) -> BoxFuture<'_, Result<bool, OpenError>> {
         Box::pin(async move {
             self.core
@@ -407,7 +408,7 @@ impl Replica {
         })
     }
 
-    /// Makes the cluster out of these members, once, on a new store.
+    /// Bootstraps a cluster with these members. Call it once, on a new store.
     pub fn initialize(
         &self,
         members: BTreeMap<u64, Member>,
@@ -415,8 +416,8 @@ impl Replica {
         Box::pin(self.core.initialize(members))
     }
 
-    /// Adds a learner, which receives the log but does not vote. The server
-    /// must be new: its id never used, its store empty. A member that is one already gets its new address.
+    /// Adds a learner, which receives the log but does not vote. The server must have an unused ID and an empty store.
+    /// If it is already a member, its address is updated.
     pub fn add_learner(
         &self,
         id: u64,
@@ -435,17 +436,18 @@ impl Replica {
         Box::pin(self.core.remove(id))
     }
 
-    /// Whether this server has been without a leader, or led without a quorum, for longer than a proposal waits.
+    /// Returns true if this server has had no leader, or has been the leader without a quorum, for longer than the
+    /// proposal timeout.
     pub fn has_lost_quorum(&self) -> bool {
         self.core.has_lost_quorum()
     }
 
-    /// Hands leadership to a voter, and waits until it has it.
+    /// Transfers leadership to a voter, and waits until that voter is the leader.
     pub fn transfer_leader(&self, to: u64) -> BoxFuture<'_, Result<(), MembershipError>> {
         Box::pin(self.core.transfer_leader(to))
     }
 
-    /// Makes a snapshot now, as happens by itself every so many entries.
+    /// Triggers a snapshot immediately. Snapshots are otherwise taken after a configured number of entries.
     pub fn snapshot_now(&self) -> BoxFuture<'_, Result<(), MembershipError>> {
         Box::pin(async move {
             let stopped =
@@ -454,11 +456,11 @@ impl Replica {
         })
     }
 
-    /// Resolves when the replica can no longer work, with the reason: its storage has failed.
+    /// Waits until the replica stops working because its storage has failed, and returns the reason.
     pub fn failed(&self) -> BoxFuture<'_, String> {
         Box::pin(async move {
-            // The metrics that hold the reason change with every heartbeat; these seldom do, and end
-            // with Raft.
+            // The full metrics contain the reason but change with every heartbeat. Wait on the server metrics, which
+            // rarely change and are closed when Raft stops.
             let mut server_metrics = self.core.raft.server_metrics();
             while server_metrics.changed().await.is_ok() {
                 server_metrics.borrow_and_update();
@@ -470,7 +472,7 @@ impl Replica {
         })
     }
 
-    /// Stops Raft and all tasks. What was acknowledged is on disk; watches end.
+    /// Stops Raft and all background tasks, and terminates all watches. Acknowledged writes are already durable.
     pub fn shutdown(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             self.core.stop.cancel();
@@ -506,7 +508,8 @@ impl Core {
             .cloned()
     }
 
-    /// Waits until the entry at `index` is applied here; false after `deadline`, or when it will not come.
+    /// Waits until this replica has applied the entry at `index`. Returns false after `deadline`, on shutdown, or if a
+    /// full disk prevents the entry from arriving.
     pub async fn wait_applied(&self, index: u64, deadline: Instant) -> bool {
         if self.applied.progress().index >= index {
             return true;
@@ -520,7 +523,8 @@ impl Core {
         }
     }
 
-    /// Ends when this replica takes no more entries, and has had the time to apply those that it has.
+    /// Waits until this replica has stopped accepting entries because its disk is full, and has had time to apply those
+    /// that it already has.
     async fn stalled_on_full_disk(&self) {
         loop {
             self.space.wait_until_critical().await;
@@ -569,7 +573,8 @@ impl Core {
         }
     }
 
-    /// Makes snapshots and purges by the bytes of log, as openraft does by entries.
+    /// Triggers snapshots and log purges based on the log's size in bytes. openraft does so based on the number of
+    /// entries only.
     async fn limit_log_size(self: Arc<Self>, log: LogStore) {
         let mut snapshotted = 0;
         loop {
@@ -578,7 +583,7 @@ impl Core {
                 () = log.grown() => {}
             }
             let (appended, excess) = log.size_and_purge_index();
-            // A truncation takes bytes away.
+            // A truncation reduces the appended size.
             snapshotted = snapshotted.min(appended);
             if appended - snapshotted >= self.timing.log_bytes / 2 {
                 snapshotted = appended;
@@ -586,7 +591,7 @@ impl Core {
                     return;
                 }
             }
-            // Only what a snapshot has is purged; what it has not yet is, after some more growth.
+            // openraft purges only entries that a snapshot covers. The rest are purged after the log has grown further.
             if let Some(index) = excess
                 && self.raft.trigger().purge_log(index).await.is_err()
             {

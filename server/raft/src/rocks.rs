@@ -1,9 +1,8 @@
-//! The engine for real disks: one RocksDB with one write-ahead log.
+//! The RocksDB storage engine: one database with one write-ahead log (WAL).
 //!
-//! What is to be persisted is queued for one thread, which writes all that waits in one batch and
-//! syncs the write-ahead log once. Applying writes where it runs, unsynced: a sync does not hold it
-//! up, so it goes on while the next entries become durable. A second thread makes checkpoints and
-//! imports.
+//! Durable writes are queued for a writer thread, which writes everything pending as one batch and syncs the WAL once
+//! (group commit). The state machine writes on its own task without syncing, so applying continues while the next
+//! entries are being synced. A second thread creates and imports checkpoints.
 
 mod lock;
 mod open_rollback;
@@ -44,17 +43,18 @@ type Family<'a> = Arc<rocksdb::BoundColumnFamily<'a>>;
 
 const LOG: &str = "log";
 const META: &str = "meta";
-/// The state column's family is replaced when a snapshot is installed; its name is kept here.
+/// Key that stores the name of the state column family. A snapshot install replaces that column family.
 const STATE_FAMILY_KEY: &[u8] = b"state_family";
 const STATE_PREFIX: &str = "state-";
-/// An empty family says which level the store is of, for the first release, which reads no [`StoreMetadata`]: it opens no family that is
-/// ordered otherwise than it knows, and repeats the order's name.
+/// Prefix of an empty column family that records the store's cluster version for the first release, which does not read
+/// [`StoreMetadata`]. That release fails to open a column family with an unknown comparator, and prints the
+/// comparator's name.
 const VERSION_FAMILY_PREFIX: &str = "level-";
 
-/// Free on the disk when a store is opened.
+/// Minimum free disk space required to open a store.
 const MIN_FREE_BYTES_TO_OPEN: u64 = 1 << 20;
 
-/// RocksDB in a directory.
+/// A storage engine backed by RocksDB in a directory.
 #[derive(Clone)]
 pub struct RocksEngine {
     inner: Arc<Inner>,
@@ -67,9 +67,9 @@ pub(crate) struct Inner {
     /// Started once the store has passed its checks, so that a rejected store stays unchanged.
     sync_marker: OnceLock<SyncMarker>,
     database: Database,
-    /// Given up when the database is closed.
+    /// Released after the database is closed.
     _lock: Arc<Lock>,
-    /// Why nothing is written any more. After a write that failed, one that did not would leave a gap.
+    /// Once set, all writes fail with this reason. A successful write after a failed one would leave a gap.
     closed: RwLock<Option<String>>,
     owner: Owner,
     state_family: RwLock<String>,
@@ -77,23 +77,23 @@ pub(crate) struct Inner {
     current: Mutex<Option<Arc<RocksCheckpoint>>>,
 }
 
-/// Whom a store must be for.
+/// The server that opens a store. A store that belongs to another server or cluster is rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Owner {
-    /// The server's id.
+    /// The server ID.
     pub server: u64,
-    /// The cluster's name, if it has one.
+    /// The cluster ID, if known.
     pub cluster: Option<String>,
-    /// The cluster counts on this server: its store cannot be empty.
+    /// True if this server is already a cluster member, in which case an empty store is an error.
     pub member: bool,
-    /// The greatest level that this program can read.
+    /// The highest cluster version that this binary can read.
     pub max_cluster_version: ClusterVersion,
     /// Open the store even if it has lost synced writes. Only for disaster recovery, when no intact copy is left.
     pub accept_data_loss: bool,
 }
 
 impl Owner {
-    /// A server of no cluster yet.
+    /// Returns the identity of a server that is not in a cluster yet.
     pub fn new(server: u64) -> Owner {
         Owner {
             server,
@@ -105,12 +105,13 @@ impl Owner {
     }
 }
 
-/// What was found wrong with a store.
+/// Builds the error for a damaged store, including the recovery instructions.
 fn damaged(what: impl std::fmt::Display) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("{what}: {DAMAGED}"))
 }
 
-/// RocksDB makes files of its own first, and does not live through a disk without room for them.
+/// Checks that there is enough free space to open the store. RocksDB creates files when it opens, and crashes if the
+/// disk is full.
 fn check_free_space(directory: &Path) -> io::Result<()> {
     let free = free_bytes(directory)?;
     if free >= MIN_FREE_BYTES_TO_OPEN {
@@ -129,7 +130,7 @@ fn free_bytes(directory: &Path) -> io::Result<u64> {
     Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
 }
 
-/// Whether there is no database yet: at most what was left when one was being made.
+/// Returns true if there is no database yet, apart from leftovers of an interrupted creation.
 fn is_new(database: &Path) -> io::Result<bool> {
     if database.join("CURRENT").exists() {
         return Ok(false);
@@ -145,8 +146,8 @@ fn is_new(database: &Path) -> io::Result<bool> {
 }
 
 impl RocksEngine {
-    /// Opens or makes the store in `directory`. One that is of somebody else, of a later release, or not whole is refused
-    /// by name, and left as it is.
+    /// Opens or creates the store in `directory`. A store that belongs to another server or cluster, was written by a
+    /// later release, or is damaged is rejected with a specific error and left unchanged.
     pub fn open(directory: &Path, owner: &Owner) -> io::Result<RocksEngine> {
         let path = directory.join("db");
         std::fs::create_dir_all(&path)?;
@@ -155,7 +156,7 @@ impl RocksEngine {
         if let Some(metadata) = &metadata {
             metadata.validate(owner, &path)?;
         }
-        // Kept here, too: the way back is nobody else's.
+        // Hold the lock here as well, so that no other process can open the database during a rollback.
         let lock = Arc::new(Lock::acquire(&path)?);
         let new = is_new(&path)?;
         if new && (owner.member || metadata.is_some()) {
@@ -196,13 +197,13 @@ impl RocksEngine {
         *locked(&inner.current) = newest_checkpoint(directory, bounds.purged)?;
         inner.require_cluster_version(bounds.cluster_version)?;
         if let Some(purged) = bounds.purged {
-            // What an earlier release, or a crash, left behind.
+            // Remove log files that an earlier release or a crash left behind.
             inner.delete_purged_files(&(purged + 1).to_be_bytes())?;
         }
         Ok(engine)
     }
 
-    /// Has RocksDB open the database, and looks whether everything is there.
+    /// Opens the database, which replays the WAL, and checks the integrity of the result.
     fn recover(
         directory: &Path,
         path: &Path,
@@ -248,8 +249,8 @@ impl RocksEngine {
             inner,
         };
         let bounds = check_integrity(&engine).map_err(damaged)?;
-        // Only a snapshot of another server's brings the state further than the log. The first release, which wrote no
-        // label, also applied what it had not written yet.
+        // Only an installed snapshot can put the state ahead of the log. The exception is the first release, which
+        // wrote no store metadata and could apply entries before writing them.
         if has_metadata && never_installed && bounds.applied > bounds.last {
             return Err(damaged("the Raft log ends before the last applied entry"));
         }
@@ -283,7 +284,7 @@ fn descriptors(names: &[String], write_buffer_bytes: usize) -> Vec<ColumnFamilyD
     names.iter().map(descriptor).collect()
 }
 
-/// The checkpoint for other servers, unless it is damaged: then it is made again from the state.
+/// Returns the newest checkpoint. A damaged one is discarded, and later rebuilt from the state.
 fn newest_checkpoint(
     directory: &Path,
     purged: Option<u64>,
@@ -306,7 +307,7 @@ fn newest_checkpoint(
     Ok(None)
 }
 
-/// Whether anything was ever written to a database, as far as its files tell.
+/// Returns true if the files of a database show that it has ever been written to.
 fn has_data(path: &Path) -> io::Result<bool> {
     for entry in std::fs::read_dir(path)? {
         let entry = entry?;
@@ -319,7 +320,7 @@ fn has_data(path: &Path) -> io::Result<bool> {
     Ok(false)
 }
 
-/// RocksDB's words, which name the file.
+/// Converts an error from opening the database. RocksDB's message names the affected file.
 fn open_error(error: rocksdb::Error) -> io::Error {
     match error.kind() {
         rocksdb::ErrorKind::Corruption => damaged(error),
@@ -327,7 +328,8 @@ fn open_error(error: rocksdb::Error) -> io::Error {
     }
 }
 
-/// The family that the meta column names; others are what an interrupted install left.
+/// Returns the state column family that the meta column refers to, and drops the others, which are leftovers of an
+/// interrupted snapshot install.
 fn choose_state_family(
     database: &Database,
     names: &[String],
@@ -366,7 +368,7 @@ fn choose_state_family(
     Ok(chosen)
 }
 
-/// Which column a family holds; unknown ones are what is left of replaced states.
+/// Returns the column that a column family stores. Any other name is a current or replaced state column family.
 fn column_of(family: &str) -> Column {
     match family {
         LOG => Column::Log,
@@ -487,7 +489,7 @@ impl Inner {
         self.close_on_error(marker.map_or(Ok(()), |marker| marker.advance(counter)))
     }
 
-    /// Says on the disk that the store is of this level at least.
+    /// Records on disk that the store requires at least this cluster version.
     fn require_cluster_version(&self, version: ClusterVersion) -> io::Result<()> {
         let before = StoreMetadata::read(&self.directory)?;
         let version = version.max(
@@ -557,7 +559,7 @@ impl Inner {
             .ok_or_else(|| missing(&old))?;
         let new = format!("{STATE_PREFIX}{}", number + 1);
         if self.database.cf_handle(&new).is_some() {
-            // An install that failed half way.
+            // Leftover of a failed snapshot install.
             self.database.drop_cf(&new).map_err(to_io_error)?;
         }
         self.database
@@ -568,7 +570,7 @@ impl Inner {
             .map_err(to_io_error)?;
         checkpoint.import(&self.directory, &self.database, &self.family_by_name(&new)?)?;
         {
-            // Nobody may write to the old family once the batch is under way.
+            // Hold the write lock so that nothing writes to the old column family during the switch.
             let mut name = self.state_family.write().unwrap_or_else(|p| p.into_inner());
             let meta = self.family_by_name(META)?;
             let log = self.family_by_name(LOG)?;

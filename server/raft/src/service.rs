@@ -1,4 +1,4 @@
-//! What a server answers to its peers.
+//! The Raft gRPC service that a server provides to its peers.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use crate::message::{ChangeMessage, ProposeMessage, SnapshotHeader, VoteMessage,
 use crate::replica::Core;
 use crate::state_machine::snapshot;
 
-/// The Raft service of one replica, to be mounted where only peers can connect.
+/// The Raft service of one replica. Mount it only on a listener that is restricted to peers.
 pub struct RaftService {
     core: Arc<Core>,
 }
@@ -36,8 +36,8 @@ impl RaftService {
 }
 
 impl RaftService {
-    /// Refuses what is meant for another server that was at this address, and what only a later release can read. A
-    /// server of a version that named no addressee is answered.
+    /// Rejects a request that is addressed to another server that had this address, or that uses the encoding of a
+    /// later release. A request without a recipient header, from an older release, is accepted.
     fn check_headers<T>(&self, request: &Request<T>) -> Result<(), Status> {
         let encoding_version = request.metadata().get(ENCODING_VERSION_HEADER);
         let encoding_version = encoding_version.map(|version| {
@@ -62,7 +62,7 @@ impl RaftService {
         Err(Status::new(REJECTED_CODE, message))
     }
 
-    /// Refuses what is of a level, or of none that can be read, that this release does not know.
+    /// Rejects a cluster version that this release does not support, or that could not be parsed (`None`).
     fn check_cluster_version(
         &self,
         version: Option<ClusterVersion>,
@@ -182,7 +182,8 @@ impl Raft for RaftService {
                 .map_err(internal)?;
         }
         let snapshot = incoming.finish().and_then(snapshot).map_err(internal)?;
-        // Files that lost their end on the leader's disk open as an earlier state, which must not be installed as a later one.
+        // Files that were truncated on the leader's disk open as an earlier state, which must not be installed under a
+        // later log ID.
         if snapshot.meta.last_log_id != header.meta.last_log_id {
             let message =
                 "the received snapshot does not contain the state that the leader announced";
@@ -261,14 +262,14 @@ pub async fn serve_connection<S: PeerStream>(
 
     let connection = hyper::server::conn::http2::Builder::new(TokioExecutor::new())
         .timer(TokioTimer::new())
-        // A peer that lost power says no goodbye.
+        // Keep-alive pings detect a peer that lost power without closing the connection.
         .keep_alive_interval(KEEP_ALIVE)
         .keep_alive_timeout(KEEP_ALIVE)
         .initial_stream_window_size(4 << 20)
         // Covers the windows of all 200 streams that hyper allows, so that appends and snapshots that wait for the disk
         // cannot block heartbeats and votes.
         .initial_connection_window_size(200 * (4 << 20))
-        // Each frame is a write of its own.
+        // Use large frames, because each frame is a separate write.
         .max_frame_size(128 << 10)
         .serve_connection(TokioIo::new(stream), TowerToHyperService::new(service));
     tokio::select! {
@@ -281,7 +282,7 @@ pub async fn serve_connection<S: PeerStream>(
     }
 }
 
-/// Accepts peers on a TCP listener, with mutual TLS where an acceptor is given, until `stop`.
+/// Accepts peer connections on a TCP listener until `stop` is cancelled. Uses mTLS if a TLS configuration is given.
 pub fn serve_listener(
     service: RaftServer<RaftService>,
     listener: tokio::net::TcpListener,
@@ -289,9 +290,9 @@ pub fn serve_listener(
     stop: CancellationToken,
 ) -> BoxFuture<'static, ()> {
     Box::pin(async move {
-        /// A peer that has connected must say who it is within this.
+        /// Time for a new connection to complete the TLS handshake.
         const HANDSHAKE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
-        /// After an error of accept itself, as when file descriptors run out.
+        /// Backoff after `accept` fails, for example when file descriptors run out.
         const ACCEPT_BACKOFF: std::time::Duration = std::time::Duration::from_millis(50);
 
         let acceptor = tls.map(tokio_rustls::TlsAcceptor::from);

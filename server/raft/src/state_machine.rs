@@ -1,4 +1,4 @@
-//! The state machine on its disk: applies committed entries, makes and installs snapshots.
+//! The persistent Raft state machine: applies committed entries, and builds and installs snapshots.
 
 use std::io;
 use std::sync::Arc;
@@ -18,17 +18,17 @@ use crate::log::LogStore;
 
 pub const APPLIED: &[u8] = b"applied";
 
-/// Entries applied by one write. Those who wait for the first are answered while the next are
-/// applied: with 256 clients, a quarter more puts than with 256 entries a write.
+/// Maximum number of entries applied in one write. Clients of one chunk get their responses while the next is applied.
+/// With 256 clients, this gives 25% more puts than 256 entries per write.
 const MAX_APPLY_BATCH: usize = 64;
-/// Where entries are read for it.
+/// Size of each read when entries are applied directly from the log.
 const APPLY_READ_BYTES: usize = 1 << 20;
 
-/// A snapshot is a checkpoint, wherever it came from.
+/// A Raft snapshot is a storage checkpoint, either created locally or received from the leader.
 pub type SnapshotData = Arc<dyn Checkpoint>;
 pub type Snapshot = openraft::alias::SnapshotOf<Types, SnapshotData>;
 
-/// Written together with what the entries did.
+/// The last applied log ID and membership. They are written atomically with the effects of the entries.
 pub type AppliedState = (Option<LogId>, StoredMembership);
 
 #[derive(Clone)]
@@ -37,9 +37,9 @@ pub struct StateMachine {
     log: LogStore,
     applied: Arc<Applied>,
     state: AppliedState,
-    /// As it stands in the store.
+    /// The state metadata as currently stored.
     meta: Meta,
-    /// The greatest level that can be applied.
+    /// The highest cluster version whose commands this release can apply.
     max_cluster_version: ClusterVersion,
 }
 
@@ -56,7 +56,7 @@ pub fn meta(engine: &dyn Engine) -> io::Result<Meta> {
     found.map_err(io::Error::other)
 }
 
-/// To the state column.
+/// Converts state mutations to writes to the state column.
 pub fn writes(mutations: Vec<Mutation>) -> Vec<Write> {
     let write = |Mutation { key, value }| match value {
         Some(value) => Write::Put {
@@ -73,7 +73,7 @@ pub fn writes(mutations: Vec<Mutation>) -> Vec<Write> {
 }
 
 impl StateMachine {
-    /// Applies commands of `log` up to `greatest_level`, and stops at others.
+    /// Opens the state machine. It applies commands up to the given cluster version, and fails on newer ones.
     pub fn open(
         engine: Arc<dyn Engine>,
         log: LogStore,
@@ -97,7 +97,7 @@ impl StateMachine {
         self.applied.clone()
     }
 
-    /// Applies whatever the log has more, also what was never committed. Returns how many entries that were.
+    /// Applies all remaining log entries, including uncommitted ones, and returns their number.
     pub fn catch_up(&mut self) -> io::Result<u64> {
         let mut applied = 0;
         loop {
@@ -191,7 +191,8 @@ impl StateMachine {
         })
     }
 
-    /// A committed command, if this release can apply it. Going on without it would set this server apart from the others.
+    /// Decodes a committed command, and fails if this release cannot apply it. Skipping the command would make this
+    /// replica diverge from the others.
     fn decode_supported(&self, index: u64, proposal: &Proposal) -> io::Result<Command> {
         let unknown = |reason: String| {
             io::Error::other(format!(
@@ -219,7 +220,7 @@ struct Outcome {
     meta: Meta,
 }
 
-/// Waits for an engine's callback.
+/// Starts an engine operation and waits for its completion callback.
 pub async fn await_callback<T: Send + 'static>(start: impl FnOnce(Done<T>)) -> io::Result<T> {
     let (done, result) = oneshot::channel();
     start(Box::new(move |result| {
@@ -230,7 +231,7 @@ pub async fn await_callback<T: Send + 'static>(start: impl FnOnce(Done<T>)) -> i
         .unwrap_or_else(|_| Err(io::Error::other("the storage engine was closed")))
 }
 
-/// The snapshot that a checkpoint is: it says itself what it covers.
+/// Wraps a checkpoint as a Raft snapshot, using the applied state stored in the checkpoint as its metadata.
 pub fn snapshot(checkpoint: Arc<dyn Checkpoint>) -> io::Result<Snapshot> {
     let (last_log_id, last_membership) = applied_state(checkpoint.meta(APPLIED)?)?;
     let meta = SnapshotMeta {
@@ -297,9 +298,11 @@ impl RaftStateMachine<Types> for StateMachine {
         Ok(())
     }
 
-    /// The newest, if the log goes on from it. It may not after a crash while another server's snapshot was installed: the
-    /// log begins anew behind what was applied. A server that got an older snapshot would need entries that are nowhere,
-    /// and get the same again for ever. With none, a new one is made.
+    /// Returns the newest snapshot, unless there is a gap between it and the start of the log.
+    ///
+    /// A crash during a snapshot install can leave such a gap, because the log restarts after the applied state. A
+    /// follower that received the older snapshot would need entries that do not exist, and would be sent the same
+    /// snapshot forever. Returning `None` makes openraft build a new one.
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
         let newest = self.engine.current_checkpoint().map(snapshot).transpose()?;
         let purged = self.log.purged();

@@ -1,7 +1,8 @@
-//! The clock that openraft is run by: tokio's, but in no hurry.
+//! The async runtime for openraft: Tokio with coarser timers.
 //!
-//! openraft looks at its timeouts five times in a heartbeat. Each look wakes the process, and on an idle server these
-//! wakes were a quarter of what it cost. Half a heartbeat apart they notice a dead leader at most 35 ms later.
+//! openraft checks its timeouts five times per heartbeat interval. Each tick wakes the process, and these wakeups
+//! account for a quarter of the CPU use of an idle server. Ticking every half heartbeat interval delays the detection
+//! of a dead leader by at most 35 ms.
 
 use std::time::Duration;
 
@@ -10,14 +11,16 @@ use openraft_rt_tokio::TokioRuntime;
 
 use crate::timing::HEARTBEAT_MIN_MS;
 
-/// Between two looks at the timeouts: half of the shortest heartbeat, which is then due at every second look.
+/// Interval between timeout checks. It is half of the minimum heartbeat interval, so a heartbeat is due at every second
+/// tick.
 const TICK_INTERVAL: Duration = Duration::from_millis(HEARTBEAT_MIN_MS / 2);
-/// openraft waits a microsecond for more of the disk's answers to come: that is no look, and stays as short as it is.
+/// Sleeps shorter than this are not ticks and are not extended. openraft sleeps for one microsecond to batch disk
+/// completions.
 const MIN_TICK_SLEEP: Duration = Duration::from_micros(10);
 
-/// openraft allows a heartbeat one heartbeat interval for its round trip, and has no separate setting. A peer that is
-/// further away, or slower, would never confirm a read. Its other timeouts, for votes and leader transfers, only limit how
-/// long a late response is still used, so the same minimum does not delay an election.
+/// Minimum timeout of openraft's RPCs. openraft allows a heartbeat one heartbeat interval for its round trip, and has
+/// no separate setting, so a distant or slow peer could never confirm a read. The timeouts for votes and leader
+/// transfers only limit how long a late response is still used, so the same minimum does not delay an election.
 const MIN_RPC_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Tokio's runtime, except for [`sleep_until`](AsyncRuntime::sleep_until) and [`timeout`](AsyncRuntime::timeout).
@@ -90,8 +93,9 @@ impl AsyncRuntime for CoarseTimerRuntime {
     }
 }
 
-/// How long to sleep when a deadline is `left` away. Never less: where time stands still between two steps, as in the
-/// simulator, who wakes too early would wake for ever (seed 27 of its proxies).
+/// Returns how long to sleep for a deadline that is `left` away. The result is never shorter than `left`: in the
+/// simulator, time stands still between steps, so a task that woke early would wake forever (proxy simulation, seed
+/// 27).
 fn sleep_duration(left: Duration) -> Duration {
     match left < MIN_TICK_SLEEP {
         true => left,

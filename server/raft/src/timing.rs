@@ -1,48 +1,49 @@
-//! How fast a replica notices and decides.
+//! Timeouts, intervals and size limits of a replica.
 
 use std::time::Duration;
 
 use crate::cluster_version::Release;
 
-/// The shortest heartbeat: more often nobody looks whether one is due.
+/// Minimum heartbeat interval. The timer does not tick often enough for a shorter one.
 pub const HEARTBEAT_MIN_MS: u64 = 70;
 
 /// Timings and limits of a replica. The defaults suit servers on one local network.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Timing {
-    /// At least [`HEARTBEAT_MIN_MS`].
+    /// Heartbeat interval. Must be at least [`HEARTBEAT_MIN_MS`].
     pub heartbeat_ms: u64,
-    /// An election starts after a random time between these two without a heartbeat. The leader's
-    /// lease is the larger one, so a dead leader is replaced after about the sum of both.
+    /// Bounds of the randomized election timeout. The leader lease equals the upper bound, so a dead leader is replaced
+    /// after about the sum of both.
     pub election_min_ms: u64,
     pub election_max_ms: u64,
-    /// How long a proposal looks for a leader, and then waits for its outcome.
+    /// How long a proposal waits for a leader, and then for its outcome.
     pub propose_ms: u64,
     /// How long a linearizable read waits for a leader and for the local state to catch up.
     pub read_ms: u64,
-    /// How long a connection to a peer may take to be made.
+    /// Timeout for connecting to a peer.
     pub dial_ms: u64,
-    /// HTTP/2 keep-alive: ping after this long without traffic, and give up after as long again.
+    /// HTTP/2 keep-alive: a ping is sent after this long without traffic, and times out after the same duration.
     pub keep_alive_ms: u64,
-    /// A watch that has nothing to report says which revision it has reached this often.
+    /// Interval at which an idle watch sends a progress notification with its current revision.
     pub progress_ms: u64,
-    /// A snapshot is made, and the log before it purged, after this many entries.
+    /// Number of entries after which a snapshot is taken and the log before it is purged.
     pub snapshot_entries: u64,
-    /// Entries kept behind the snapshot, so that a follower briefly away needs no snapshot.
+    /// Number of entries retained before the snapshot, so that a briefly unavailable follower does not need a snapshot.
     pub keep_entries: u64,
-    /// Bytes of log that are kept, however few entries they are; half of it makes a snapshot.
+    /// Size limit of the retained log in bytes, regardless of the number of entries. A snapshot is taken whenever the
+    /// log grows by half of this.
     pub log_bytes: u64,
-    /// The [level](trireme_state::level) rises when all members have been able to apply more for so long: the time in which
-    /// an upgrade can be taken back.
+    /// The rollback window of an upgrade. A higher [cluster version](trireme_state::cluster_version) is finalized once
+    /// all members have supported it for this long.
     pub finalize_ms: u64,
-    /// What this replica knows, and does not.
+    /// The release that this replica emulates.
     #[doc(hidden)]
     pub release: Release,
-    /// Puts a bug in: the level rises without anybody being asked.
+    /// Injects a bug: the cluster version is finalized without checking that the members support it.
     #[doc(hidden)]
     pub finalize_unchecked: bool,
-    /// Puts a known bug back: a restarted leader resumes its old term. Only the simulator sets it, on the
-    /// very build that ships.
+    /// Injects a known bug: a restarted leader resumes its old term. Only the simulator sets it, so that it can test
+    /// the build that ships.
     #[doc(hidden)]
     pub restore_leader: bool,
 }
@@ -58,12 +59,12 @@ impl Default for Timing {
             dial_ms: 300,
             keep_alive_ms: 500,
             progress_ms: 1_000,
-            // At full speed several seconds of entries: a follower that was slow for a moment must
-            // not be sent the whole state, which would slow it down further.
+            // Several seconds of entries at full speed. A follower that was briefly slow must not be sent a snapshot,
+            // which would slow it down further.
             snapshot_entries: 50_000,
             keep_entries: 50_000,
-            // The same in bytes for objects of 1.5 KiB, and little beside the disk space that is held in
-            // reserve; entries may have up to 8 MiB each.
+            // Equivalent to the entry limits for objects of 1.5 KiB, and small compared with the disk space reserve. A
+            // byte limit is needed because an entry can be up to 8 MiB.
             log_bytes: 128 << 20,
             finalize_ms: 3_600_000,
             release: Release::This,
@@ -74,7 +75,7 @@ impl Default for Timing {
 }
 
 impl Timing {
-    /// For the simulator, whose network is slower.
+    /// Returns the timings for the simulator, whose network is slower.
     pub fn simulated() -> Self {
         Timing {
             heartbeat_ms: 100,
@@ -84,7 +85,7 @@ impl Timing {
         }
     }
 
-    /// Whether a restarted leader resumes its old term: never, unless the simulator asks for the bug.
+    /// Returns true if a restarted leader resumes its old term, which happens only when the simulator injects that bug.
     pub(crate) fn restores_leader(&self) -> bool {
         self.restore_leader
     }
@@ -93,7 +94,7 @@ impl Timing {
         Duration::from_millis(self.propose_ms)
     }
 
-    /// Longer than a leader's silence can last without another being elected.
+    /// Returns an upper bound on how long a leader can be unresponsive before another is elected.
     pub(crate) fn election(&self) -> Duration {
         Duration::from_millis(2 * self.election_max_ms)
     }

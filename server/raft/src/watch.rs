@@ -1,8 +1,7 @@
-//! Watches: everything that happens to a range of keys, in order, without gap or repeat.
+//! Watches: all events on a key range, in revision order, without gaps or duplicates.
 //!
-//! A watcher pulls. Recent events are shared in memory, older ones are read from the store, so a
-//! slow watcher holds up nothing and holds on to nothing; it is cut off when what it has not read
-//! is compacted.
+//! Watchers pull events. Recent events are shared in memory and older ones are read from the store, so a slow watcher
+//! neither blocks writes nor retains memory. It is terminated when events that it has not read are compacted.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -16,11 +15,11 @@ use crate::encryption_at_rest::{Encryption, decrypt_event};
 use crate::engine::Engine;
 use crate::error::WatchError;
 
-/// Revisions taken at a time: bounds what one watcher holds.
+/// Maximum number of revisions fetched at a time, which bounds the memory of a watcher.
 const PAGE_REVISIONS: usize = 256;
 
-/// Everything that happened at one revision within the watched range; or, without events, the
-/// word that nothing more happened up to `revision`.
+/// All events of one revision within the watched range. A batch without events is a progress notification: there are no
+/// further events up to `revision`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchBatch {
     pub revision: Revision,
@@ -33,9 +32,9 @@ pub struct Watch {
     encryption: Option<Arc<dyn Encryption>>,
     id: u64,
     watcher: Arc<Watcher>,
-    /// Everything up to this revision is delivered or queued.
+    /// All events up to this revision have been delivered or queued.
     after: Revision,
-    /// The newest revision that the reader has heard of.
+    /// The latest revision that has been returned to the caller.
     reported: Revision,
     queue: VecDeque<WatchBatch>,
     progress: Duration,
@@ -74,8 +73,8 @@ impl Watch {
         })
     }
 
-    /// The next batch, in order of revision, without gap or repeat. An error is the last thing a
-    /// watch says; `None` means that the replica has shut down. Safe to drop half way.
+    /// Returns the next batch in revision order, without gaps or duplicates. An error terminates the watch, and `None`
+    /// means that the replica has shut down. Cancel-safe.
     pub async fn next(&mut self) -> Option<Result<WatchBatch, WatchError>> {
         loop {
             if let Some(batch) = self.queue.pop_front() {
@@ -96,7 +95,7 @@ impl Watch {
             }
             let woken = self.watcher.wake.notified();
             if tokio::time::timeout(self.progress, woken).await.is_err() {
-                // Everything up to `after` was looked at by `fill`, just now or last time.
+                // `fill` has checked all revisions up to `after`, in this iteration or an earlier one.
                 if self.after > self.reported {
                     self.reported = self.after;
                     let revision = self.after;
@@ -109,12 +108,12 @@ impl Watch {
         }
     }
 
-    /// The revision up to which nothing is missing from what [`next`](Self::next) has returned.
+    /// Returns the revision up to which [`next`](Self::next) has delivered all events.
     pub fn revision(&self) -> Revision {
         self.reported
     }
 
-    /// Queues what there is; false when there is nothing yet.
+    /// Queues the available events. Returns false if there are none yet.
     fn fill(&mut self) -> Result<bool, WatchError> {
         match self
             .applied

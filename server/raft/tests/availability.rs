@@ -1,4 +1,4 @@
-//! The cluster keeps its quorum through slow links and membership changes.
+//! Tests that the cluster keeps its quorum with slow links and during membership changes.
 
 mod fleet;
 
@@ -9,7 +9,7 @@ use fleet::slow_link::SlowLink;
 use fleet::{Fleet, put, until};
 use trireme_raft::Timing;
 
-/// The default heartbeat interval, with election timeouts that a busy test machine does not trigger.
+/// Returns the default heartbeat interval, with election timeouts that a busy test machine does not trigger.
 fn stable_leader() -> Timing {
     Timing {
         election_min_ms: 1_000,

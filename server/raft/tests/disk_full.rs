@@ -1,4 +1,4 @@
-//! Real disks that fill up: small tmpfs mounts. Needs root; says so and passes where there is none.
+//! Tests with real full disks, using small tmpfs mounts. They require root, and are skipped without it.
 
 mod fleet;
 
@@ -12,7 +12,7 @@ use trireme_raft::engine::{Column, Engine, Write};
 use trireme_raft::rocks::{Owner, RocksEngine};
 use trireme_raft::{ProposeError, ReadError, ReplicaStatus, Timing};
 
-/// Mounted for as long as it lives.
+/// A tmpfs mount that is unmounted on drop.
 struct Tmpfs(std::path::PathBuf);
 
 impl Tmpfs {
@@ -44,12 +44,12 @@ impl Drop for Tmpfs {
     }
 }
 
-/// How long reads wait at most.
+/// The read timeout.
 const READ_MS: u64 = 5_000;
-/// Free bytes with which a replica takes no more entries, and can still write those that it has.
+/// Free space at which a replica rejects new entries but can still write those that it has accepted.
 const CRITICAL_FREE_BYTES: u64 = 16 << 20;
 
-/// Leaves this much of the disk, also when there was more again after the last time.
+/// Fills the disk until `leave` bytes are free. It can be called again if space has been freed since.
 fn fill(path: &Path, leave: u64) {
     let disk = rustix::fs::statvfs(path).unwrap();
     let free = disk.f_bavail * disk.f_frsize;
@@ -85,7 +85,7 @@ async fn full_disks_reject_writes_serve_reads_and_recover() {
             .unwrap();
     }
 
-    // A follower alone: the others go on, and it neither dies nor writes.
+    // One follower is full: the others continue, and the follower neither crashes nor writes.
     let leader = fleet.leader().await;
     let follower = (1..=3).find(|id| *id != leader).unwrap();
     let other = 6 - leader - follower;
@@ -103,8 +103,8 @@ async fn full_disks_reject_writes_serve_reads_and_recover() {
             .await
             .unwrap();
     }
-    // It lets nobody wait for what it has not got: who reads there goes to another one, and who writes there is answered.
-    // What its store no longer needs may have made room for all that came so far.
+    // The follower fails reads quickly so that clients fail over, and still forwards writes. Refill in a loop, because
+    // its store may have freed enough space for the entries so far.
     let mut start;
     let behind = loop {
         fill(&fleet.path(follower), CRITICAL_FREE_BYTES);
@@ -120,7 +120,7 @@ async fn full_disks_reject_writes_serve_reads_and_recover() {
     through.unwrap();
     let took = start.elapsed();
     assert!(took < Duration::from_millis(READ_MS), "{took:?}");
-    // Two of three: no quorum could store it.
+    // Two of three servers are full, so no quorum can store a write.
     fill(&fleet.path(other), CRITICAL_FREE_BYTES);
     until(
         fleet.at(other),
@@ -132,8 +132,8 @@ async fn full_disks_reject_writes_serve_reads_and_recover() {
         loop {
             match fleet.at(leader).propose(put("/refused", "1")).await {
                 Err(ProposeError::DiskFull(reason)) => return reason,
-                // The leader hears of it with the next heartbeat: what it took before that waits for
-                // space and has no outcome yet.
+                // The leader learns of the full disk with the next heartbeat. A proposal accepted before that waits for
+                // space, so its outcome is unknown.
                 Err(ProposeError::Unknown(_)) => {}
                 Err(error) => panic!("{error}"),
                 Ok(_) => tokio::time::sleep(Duration::from_millis(10)).await,
@@ -152,7 +152,7 @@ async fn full_disks_reject_writes_serve_reads_and_recover() {
     )
     .await;
 
-    // The leader.
+    // The leader's disk is full.
     fill(&fleet.path(leader), CRITICAL_FREE_BYTES);
     until(fleet.at(leader), "the leader's disk is full", |status| {
         status.disk_full
@@ -170,12 +170,12 @@ async fn full_disks_reject_writes_serve_reads_and_recover() {
         assert_eq!(value(fleet.at(at), "/k7").unwrap(), vec![b'y'; 10_000]);
     }
 
-    // Space returns, but not to the leader: somebody else leads, and nobody who writes notices.
+    // The followers have space again but the leader does not. Leadership is transferred without failing writes.
     std::fs::remove_file(fleet.path(follower).join("ballast")).unwrap();
     let has_space = |status: &ReplicaStatus| !status.disk_full;
     until(fleet.at(follower), "the follower has free space", has_space).await;
     let written = async {
-        // Until the leader hears of it, it knows nobody who could lead.
+        // The leader has no transfer target until it learns that the follower has space.
         while let Err(ProposeError::DiskFull(_)) = fleet.at(other).propose(put("/moved", "1")).await
         {
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -204,7 +204,8 @@ async fn full_disks_reject_writes_serve_reads_and_recover() {
     drop(disks);
 }
 
-/// RocksDB writes on after a write that failed, which it takes for a mistake and ends the process for.
+/// RocksDB keeps writing after a failed write, which trips its own assertions and aborts the process. The engine must
+/// return an error instead.
 #[test]
 fn a_disk_that_is_full_to_the_last_byte_is_an_error() {
     let directory = tempfile::tempdir().unwrap();
@@ -235,7 +236,7 @@ fn a_disk_that_is_full_to_the_last_byte_is_an_error() {
     write(&engine, failed).unwrap_err();
     persist(&engine).unwrap_err();
     std::fs::remove_file(store.join("ballast")).unwrap();
-    // Nor is there a gap once there is room again.
+    // Writes keep failing after space is freed, so that there is no gap.
     write(&engine, failed + 1).unwrap_err();
     drop(engine);
     let engine = RocksEngine::open(&store, &Owner::new(1)).unwrap();

@@ -1,4 +1,4 @@
-//! Clusters that begin with one server and a state: a copy of another's, or what the last survivor has.
+//! Tests of creating a single-server cluster from a backup or from the store of the last surviving server.
 
 mod fleet;
 
@@ -12,7 +12,7 @@ use trireme_raft::rocks::Owner;
 use trireme_raft::{Member, Replica, ReplicaConfig, Timing};
 use trireme_state::{RangeError, Revision};
 
-/// Everything that a server has.
+/// Returns the raw state of a replica.
 fn state(replica: &Replica) -> Vec<io::Result<Pair>> {
     let mut pairs = Vec::new();
     replica.with_state(&mut |view| {
@@ -26,7 +26,8 @@ fn contents(replica: &Replica) -> BTreeMap<Bytes, Bytes> {
     found.into_iter().map(|kv| (kv.key, kv.value)).collect()
 }
 
-/// It serves what it should, writes, and tells those that know another history to begin anew.
+/// Asserts that the recovered replica serves the expected data, accepts writes, and forces clients of the old history
+/// to relist.
 async fn assert_recovered(
     replica: &Replica,
     expected: &BTreeMap<Bytes, Bytes>,
@@ -36,7 +37,7 @@ async fn assert_recovered(
     assert_eq!(&contents(replica), expected);
     assert_eq!(replica.status().voters, [replica.id()]);
     replica.propose(create("/later", "x")).await.unwrap();
-    // Somebody had seen a little more than there is.
+    // A client has seen revisions slightly beyond the recovered state.
     let watch = replica.watch("/".into(), "0".into(), last_revision + 10);
     let error = watch
         .err()
@@ -103,7 +104,7 @@ async fn recovers_from_the_last_survivor() {
     assert_eq!(survivor.revision, last_revision);
     fleet.start(2).await;
     assert_recovered(fleet.at(2), &expected, last_revision).await;
-    // The others have lost their disks, and come again.
+    // A server that lost its disk rejoins under a new ID.
     fleet.start(4).await;
     let newcomer = fleet.members[&4].clone();
     fleet.at(2).add_learner(4, newcomer).await.unwrap();

@@ -1,4 +1,5 @@
-//! Stores that are not whole, or somebody else's: refused by name, and left as they were.
+//! Tests that a damaged store, or one that belongs to another server or cluster, is rejected with a specific error and
+//! left unchanged.
 
 mod fleet;
 
@@ -10,7 +11,7 @@ use fleet::{closed, create, until};
 use tempfile::TempDir;
 use trireme_raft::{Member, OpenError, Release, Replica, ReplicaConfig, Storage, Timing};
 
-/// Every file below a directory, with its bytes.
+/// Returns the contents of every file under a directory.
 fn contents(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut files = BTreeMap::new();
     for entry in std::fs::read_dir(directory).unwrap() {
@@ -25,7 +26,7 @@ fn contents(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     files
 }
 
-/// A copy of a store, to be damaged.
+/// Creates a copy of a store for the test to damage.
 fn copy(files: &BTreeMap<PathBuf, Vec<u8>>, from: &Path) -> TempDir {
     let directory = TempDir::new().unwrap();
     for (path, bytes) in files {
@@ -52,7 +53,7 @@ async fn close(replica: std::sync::Arc<Replica>, store: &Path) {
     closed(store).await;
 }
 
-/// Where a file is cut: everywhere in a small one, and in many places of a large one.
+/// Returns the lengths to truncate a file to: every length for a small file, and a sample for a large one.
 fn truncation_lengths(bytes: usize) -> Vec<usize> {
     match bytes {
         0..300 => (0..bytes).collect(),
@@ -63,7 +64,7 @@ fn truncation_lengths(bytes: usize) -> Vec<usize> {
     }
 }
 
-/// What a store can do without: RocksDB's notes, the sync marker, and the copy for other servers.
+/// Returns true for files that a store does not need: RocksDB's informational files, the sync marker and the snapshot.
 fn is_optional(path: &Path) -> bool {
     let name = path.file_name().unwrap().to_str().unwrap();
     let note = name.starts_with("OPTIONS") || name.starts_with("LOG");
@@ -71,8 +72,8 @@ fn is_optional(path: &Path) -> bool {
     note || copy || matches!(name, "IDENTITY" | "LOCK" | "synced")
 }
 
-/// Cuts every file of a store in many places. It is refused, and then left as it was; or else what it holds is a
-/// beginning of what there was, and only the end of a write-ahead log was cut, which may not have been synced.
+/// Truncates every file of a store to several lengths. Either the store is rejected and left unchanged, or it opens
+/// with a prefix of its data. The latter is allowed only for a truncated WAL tail, which may never have been synced.
 async fn truncate_every_file(store: &Path, id: u64, clean_shutdown: bool) {
     let intact = contents(store);
     let (mut rejections, mut prefixes) = (0, 0);
@@ -138,7 +139,7 @@ async fn truncation_of_a_first_release_store_is_detected() {
     truncate_every_file(&recorded.store(name), recorded.ids[name], false).await;
 }
 
-/// A server that has written so much that there are files of all kinds.
+/// Starts a replica and writes enough data to produce every kind of file.
 async fn populate(store: &Path) -> std::sync::Arc<Replica> {
     let config = ReplicaConfig {
         storage: Storage::Directory(store.to_owned()),
@@ -208,7 +209,7 @@ async fn a_store_of_another_owner_is_rejected() {
         std::fs::write(&metadata_path, &text).unwrap();
         assert!(contents(store.path()) == before, "{expected}");
     }
-    // Its database is gone, or has lost what names the rest.
+    // The database is missing, or has lost its `CURRENT` file.
     let empty = TempDir::new().unwrap();
     let error = open(empty.path(), 1).await.err().unwrap().to_string();
     assert!(error.contains("its store is empty"), "{error}");
@@ -217,7 +218,8 @@ async fn a_store_of_another_owner_is_rejected() {
     assert!(error.contains("db/CURRENT is missing"), "{error}");
 }
 
-/// The level is in the state itself, also where the label does not tell it, as after a copy.
+/// The cluster version is also stored in the state, so it is enforced even if the metadata file is missing, for example
+/// after a copy.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_of_a_newer_release_is_rejected_without_its_metadata() {
     let mut fleet = fleet::Fleet::new(Timing {

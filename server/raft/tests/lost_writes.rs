@@ -1,4 +1,5 @@
-//! A store that has lost synced data is rejected and left unchanged; one that has only a torn write opens.
+//! Tests that a store that has lost synced data is rejected and left unchanged, and that a store with only a torn write
+//! opens.
 
 mod fleet;
 
@@ -80,7 +81,7 @@ fn crashed_after(count: usize, bytes: usize) -> Image {
         };
         persist(&engine, column, number, bytes).unwrap();
     }
-    // Without `close`, which would record an orderly shutdown.
+    // Drop without `close`, which would record a clean shutdown.
     drop(engine);
     image_of(store.path())
 }
@@ -158,7 +159,7 @@ fn a_torn_unsynced_tail_is_discarded() {
     for tail in [&record[..3], half, &padded, &[0; 4096], &[0xA5; 300]] {
         assert_eq!(open_after(&image, wal, |it| it.extend(tail)), Ok(8));
     }
-    // Synced, and the crash came before the marker was written.
+    // The record was synced, but the crash happened before the marker was written.
     assert_eq!(open_after(&image, wal, |it| it.extend(record)), Ok(9));
 }
 
@@ -207,7 +208,7 @@ fn a_corrupt_sst_block_is_rejected_at_start() {
     let image = image_of(store.path());
     let middle = image[&sst].len() / 2;
     assert_rejected(open_after(&image, &sst, |it| it[middle] ^= 1), &sst);
-    // Last, because all copies of a file share their entries in the process's block cache.
+    // Check this last, because all copies of a file share their entries in the process's block cache.
     assert_eq!(open_as(&image, &Owner::new(1)), Ok(20));
 }
 

@@ -1,4 +1,5 @@
-//! What the first release stored opens whole, its servers go on from it, and agree on what later releases bring.
+//! Upgrade tests: the stores of past releases open intact, their servers continue from them, and mixed-release clusters
+//! finalize new cluster versions.
 
 mod fleet;
 
@@ -22,10 +23,11 @@ async fn the_store_of_every_release_opens_intact() {
         let mut cluster = Cluster::new(commit).await;
         let mut expected = expected(commit);
         if commit != FIRST {
-            // Secrets are encrypted from level 2 on; `e2e_upgrade` reads them through the API.
+            // Secrets are encrypted from cluster version 2 on. `e2e_upgrade` reads them through the API.
             expected.retain(|object| !object.starts_with("[\"Secret\""));
         }
-        // As a cluster: the last writes are in the log, and are applied once a leader commits them.
+        // Start the whole cluster, because the last writes are only in the log and are applied once a leader commits
+        // them.
         for name in NAMES {
             cluster.start(name, &Timing::default()).await.unwrap();
         }
@@ -41,7 +43,7 @@ async fn the_store_of_every_release_opens_intact() {
     }
 }
 
-/// Finds servers by their ids: the membership holds the addresses that they once had.
+/// A dialer that resolves servers by ID, because the recorded membership contains outdated addresses.
 #[derive(Clone)]
 struct DialById(Arc<BTreeMap<u64, String>>);
 
@@ -138,7 +140,8 @@ fn timing(release: Release, finalize_ms: u64) -> Timing {
 
 const NAMES: [&str; 3] = ["server-1", "server-2", "server-3"];
 
-/// Upgraded and taken back server by server, and upgraded again; then the level rises, and there is no way back.
+/// Performs a rolling upgrade, a rolling rollback and a second upgrade. The cluster version is then finalized, after
+/// which rollback is impossible.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn mixed_release_cluster_works_until_the_version_is_finalized() {
     let mut cluster = Cluster::new(FIRST).await;
@@ -164,7 +167,7 @@ async fn mixed_release_cluster_works_until_the_version_is_finalized() {
     }
     write(&cluster).await;
 
-    // As long as one server is of the first release, what only the others know is not proposed.
+    // While one server runs the first release, commands of a newer cluster version are rejected.
     for name in &NAMES[..2] {
         cluster.stop(name).await;
         cluster.start(name, &this).await.unwrap();
@@ -183,12 +186,12 @@ async fn mixed_release_cluster_works_until_the_version_is_finalized() {
     let objects = objects(cluster.any());
     assert!(expected(FIRST).is_subset(&objects));
 
-    // Nobody goes back, and nothing is changed by who tries.
+    // A rollback to the first release fails and leaves the store unchanged.
     cluster.stop(NAMES[0]).await;
     let rejected = cluster.start(NAMES[0], &first).await.unwrap_err();
     assert!(rejected.to_string().contains("newer release"), "{rejected}");
 
-    // And so on, with a command of the next release.
+    // Repeat with the next release and its new command.
     let next = timing(Release::Next, 0);
     cluster.start(NAMES[0], &next).await.unwrap();
     for name in &NAMES[1..] {
@@ -207,7 +210,7 @@ async fn mixed_release_cluster_works_until_the_version_is_finalized() {
     }
 }
 
-/// A server is asked what it can apply before it is added.
+/// The leader checks a server's supported cluster versions before adding it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_without_support_for_the_cluster_version_is_not_added() {
     let mut fleet = fleet::Fleet::new(timing(Release::This, 0));

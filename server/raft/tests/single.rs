@@ -1,4 +1,4 @@
-//! One server: what it was told is there after a restart.
+//! Single-server tests: durability across restarts, log purging, compaction, watches and full disks.
 
 mod fleet;
 
@@ -43,7 +43,7 @@ async fn restart_loses_nothing() {
         let all = fleet.at(1).range(&prefix("/r")).unwrap();
         assert_eq!(all.kvs.len(), 50 * (round + 1));
     }
-    // Snapshots are made and the log behind them is dropped.
+    // Snapshots are taken and the log before them is purged.
     let purging = async {
         while fleet.at(1).status().purged_index == 0 {
             fleet.at(1).propose(put("/more", "and more")).await.unwrap();
@@ -56,7 +56,8 @@ async fn restart_loses_nothing() {
     assert_eq!(again, Err(trireme_raft::MembershipError::Initialized));
 }
 
-/// What an older release has stored is for it to come back to; where nothing is, nobody waits.
+/// An empty cluster skips the rollback window. A cluster with data keeps it, because an older release may need to read
+/// that data.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_cluster_starts_at_the_highest_cluster_version() {
     for (stored, level) in [(false, trireme_state::MAX_CLUSTER_VERSION), (true, 1)] {
@@ -75,7 +76,7 @@ async fn a_new_cluster_starts_at_the_highest_cluster_version() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_log_is_bounded_by_its_bytes() {
-    // Far fewer entries than would make a snapshot by their number.
+    // Write far fewer entries than the entry count that triggers a snapshot.
     let mut fleet = Fleet::new(Timing {
         log_bytes: 1 << 20,
         ..Timing::default()
@@ -92,7 +93,7 @@ async fn the_log_is_bounded_by_its_bytes() {
     let purging = async {
         for n in 0.. {
             let status = fleet.at(1).status();
-            // 1 MiB of the newest is kept, some ten entries, and what came since the last snapshot.
+            // The log retains the newest 1 MiB, about ten entries, plus the entries since the last snapshot.
             if status.purged_index > 20 && status.last_log_index - status.purged_index < 20 {
                 break;
             }
@@ -113,12 +114,12 @@ async fn the_log_is_bounded_by_its_bytes() {
     assert_eq!(fleet.at(1).digest().unwrap().1, before.1);
 }
 
-/// Bytes of all files below.
+/// Returns the total size of all files under a directory.
 fn size(directory: &std::path::Path) -> u64 {
     let entries = std::fs::read_dir(directory).unwrap().flatten();
     let sizes = entries.map(|entry| match entry.metadata() {
         Ok(found) if found.is_dir() => size(&entry.path()),
-        // It may have been removed since it was listed.
+        // The file may have been removed since it was listed.
         found => found.map_or(0, |found| found.len()),
     });
     sizes.sum()
@@ -140,7 +141,7 @@ async fn overwritten_values_free_their_disk_space() {
     let revision = fleet.at(1).revision();
     let compact = Command::Compact { revision };
     fleet.at(1).propose(compact).await.unwrap();
-    // Buffers that are being flushed, and the newest log: it does not grow with what was written.
+    // Only buffers being flushed and the newest log entries remain, so the size does not grow with the amount written.
     let freed = async {
         while size(&fleet.path(1)) > WRITTEN / 2 {
             let more = put("/more", large.clone());
@@ -219,7 +220,7 @@ async fn compaction_makes_old_revisions_unreadable() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slow_watcher_misses_nothing() {
-    const WRITES: u64 = 10_000; // more than memory holds
+    const WRITES: u64 = 10_000; // more than the event buffer holds
     let mut fleet = Fleet::new(Timing::default());
     start_single(&mut fleet).await;
     let replica = fleet.at(1).clone();
@@ -249,7 +250,7 @@ async fn a_slow_watcher_misses_nothing() {
             .unwrap();
         assert_eq!((batch.revision, batch.events.len()), (revision, 1));
     }
-    // One that has nothing to report says how far it has come.
+    // An idle watch receives a progress notification.
     let batch = tokio::time::timeout(TIMEOUT, idle.next())
         .await
         .unwrap()
@@ -257,7 +258,7 @@ async fn a_slow_watcher_misses_nothing() {
         .unwrap();
     assert_eq!((batch.revision, batch.events.len()), (WRITES + 1, 0));
 
-    // One that is too slow for compaction is told so, once.
+    // A watcher that falls behind compaction receives exactly one error.
     let mut late = replica.watch(range.0, range.1, 0).unwrap();
     replica
         .propose(Command::Compact { revision: 500 })

@@ -1,4 +1,4 @@
-//! Three servers over loopback TLS.
+//! Tests of a three-server cluster over loopback TLS.
 
 mod fleet;
 
@@ -13,7 +13,7 @@ use trireme_raft::{Member, ProposeError, Release, Replica, Timing, WatchBatch};
 async fn the_leader_dies_and_nothing_is_lost() {
     let mut fleet = Fleet::of_three(Timing::default()).await;
     for n in 0..30u64 {
-        // Any server takes it, and has applied it when it answers.
+        // Any server accepts a proposal, and has applied it when it responds.
         let at = fleet.at(1 + n % 3);
         assert!(
             txn(at
@@ -41,7 +41,7 @@ async fn the_leader_dies_and_nothing_is_lost() {
     assert_eq!(all.kvs.len(), 60);
     fleet.converged().await;
 
-    // All at once, and again.
+    // Restart all servers at once.
     fleet.kill_all().await;
     for id in [1, 2, 3] {
         fleet.start(id).await;
@@ -49,7 +49,7 @@ async fn the_leader_dies_and_nothing_is_lost() {
     fleet.leader().await;
     fleet.at(2).read_barrier().await.unwrap();
     assert_eq!(fleet.at(2).range(&prefix("/k")).unwrap().kvs.len(), 60);
-    // An empty store is at 1.
+    // An empty store is at revision 1.
     assert_eq!(fleet.at(2).revision(), 61);
     fleet.converged().await;
 }
@@ -57,13 +57,13 @@ async fn the_leader_dies_and_nothing_is_lost() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_is_reachable_at_its_new_address() {
     let mut fleet = Fleet::of_three(Timing::default()).await;
-    // One after the other, each of them once the leader.
+    // Move each server in turn, while it is the leader.
     for _ in 0..3 {
         let moving = fleet.leader().await;
         fleet.kill(moving).await;
         fleet.leader().await;
         let old = fleet.members.remove(&moving).unwrap();
-        // Its old place is taken.
+        // Occupy the server's old address.
         let _taken = tokio::net::TcpListener::bind(&old.peer_address)
             .await
             .unwrap();
@@ -127,7 +127,7 @@ async fn a_follower_far_behind_gets_a_snapshot() {
         100
     );
 
-    // What was installed survives a restart, and goes on.
+    // The installed snapshot survives a restart, and replication continues from it.
     fleet.kill(behind).await;
     fleet.start(behind).await;
     fleet.at(behind).propose(put("/new", "here")).await.unwrap();
@@ -135,7 +135,7 @@ async fn a_follower_far_behind_gets_a_snapshot() {
     assert_eq!(value(fleet.at(behind), "/old").unwrap(), "gone");
     fleet.converged().await;
 
-    // A new server gets one, too.
+    // A new server also receives a snapshot.
     fleet.start(4).await;
     let member = fleet.members[&4].clone();
     fleet.at(behind).add_learner(4, member).await.unwrap();
@@ -148,7 +148,7 @@ async fn a_follower_far_behind_gets_a_snapshot() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_are_added_and_removed() {
-    // Nobody else is elected because a busy machine let the leader sleep.
+    // Long election timeouts prevent spurious elections on a busy machine.
     let timing = Timing {
         election_min_ms: 1_000,
         election_max_ms: 1_500,
@@ -158,7 +158,7 @@ async fn members_are_added_and_removed() {
     fleet.at(1).propose(put("/a", "1")).await.unwrap();
     let leader = fleet.leader().await;
     let other = (1..=3).find(|id| *id != leader).unwrap();
-    // Asked of a follower, done by the leader.
+    // A follower forwards the request to the leader.
     fleet.at(other).transfer_leader(other).await.unwrap();
     assert_eq!(fleet.leader().await, other);
     fleet.start(4).await;
@@ -187,7 +187,7 @@ async fn members_are_added_and_removed() {
     assert!(!fleet.at(4).status().members.contains_key(&other));
     let error = fleet.at(now).remove(99).await.unwrap_err();
     assert!(error.to_string().contains("99 is not a member"), "{error}");
-    // Asked for while nobody leads.
+    // Request a change while there is no leader.
     fleet.kill(now).await;
     let (left, _) = fleet
         .members
@@ -198,8 +198,8 @@ async fn members_are_added_and_removed() {
     fleet.converged().await;
 }
 
-/// A server that comes back with an empty disk under a new id neither votes nor takes entries for the one that was
-/// at its address: that would be a second promise of the same member.
+/// A server that rejoins with an empty disk and a new ID must not vote or accept entries on behalf of the previous
+/// server at its address. Otherwise, that member could vote twice in one term.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_rejects_requests_for_its_predecessor_at_the_same_address() {
     let mut fleet = Fleet::of_three(Timing {
@@ -225,7 +225,7 @@ async fn a_server_rejects_requests_for_its_predecessor_at_the_same_address() {
     assert!(matches!(error, ProposeError::NoLeader(_)), "{error}");
     assert_eq!(fleet.at(4).status().last_log_index, 0);
 
-    // With one of its own fellows it leads again.
+    // The server becomes leader again once one of its real peers is back.
     fleet.kill(4).await;
     fleet.start(2).await;
     fleet.at(1).propose(put("/a", "3")).await.unwrap();
@@ -234,7 +234,7 @@ async fn a_server_rejects_requests_for_its_predecessor_at_the_same_address() {
     fleet.kill_all().await;
 }
 
-/// Follows a watch through as many batches as it has events to see.
+/// Collects the non-empty batches of a watch until it reaches revision `until`.
 async fn collect(replica: &Arc<Replica>, after: u64, until: u64) -> Vec<WatchBatch> {
     let (start, end) = (Bytes::from_static(b"/w"), Bytes::from_static(b"/x"));
     let mut watch = replica.watch(start, end, after).unwrap();
@@ -278,7 +278,7 @@ async fn a_watch_has_no_gaps_or_duplicates() {
         } else {
             format!("/w{n}")
         };
-        // The only error that a caller of a create may repeat on is one that says so.
+        // A create can be retried only after an error that guarantees it was not applied, so no error is expected here.
         let reply = fleet.at(b).propose(create(key, "v")).await;
         let reply = match reply {
             Ok(reply) => txn(reply),
@@ -286,7 +286,7 @@ async fn a_watch_has_no_gaps_or_duplicates() {
         };
         written = reply.revision;
     }
-    // An empty store is at 1.
+    // An empty store is at revision 1.
     assert_eq!(written, 121);
     let seen = tokio::time::timeout(TIMEOUT, watching)
         .await
@@ -295,7 +295,7 @@ async fn a_watch_has_no_gaps_or_duplicates() {
     let revisions: Vec<u64> = seen.iter().map(|batch| batch.revision).collect();
     let wanted: Vec<u64> = (2..=121).filter(|n| (n - 2) % 4 != 3).collect();
     assert_eq!(revisions, wanted);
-    // Resumed elsewhere, from the middle, it says the same.
+    // A watch resumed from the middle on another replica returns the same events.
     let rest = collect(fleet.at(b), 50, 121).await;
     assert_eq!(
         rest,
@@ -305,7 +305,8 @@ async fn a_watch_has_no_gaps_or_duplicates() {
     );
 }
 
-/// The first waits for a leader; who comes when there has been none for so long is told at once, and goes elsewhere.
+/// The first request waits for a leader. Once the quorum has been lost for that long, further requests fail quickly so
+/// that clients fail over.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_without_quorum_fails_fast() {
     let timing = Timing {
@@ -373,7 +374,7 @@ async fn a_leader_reports_unresponsive_peers() {
     fleet.kill_all().await;
 }
 
-/// Reads that never leave a moment without one: each is confirmed by itself, however long that goes on.
+/// Under continuously overlapping reads, each confirmation round gets its own deadline, however long the load lasts.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_serves_continuously_overlapping_reads() {
     const READERS: u64 = 8;
@@ -404,7 +405,7 @@ async fn a_follower_serves_continuously_overlapping_reads() {
     fleet.kill_all().await;
 }
 
-/// Proposals travel to the leader together, or one by one where it knows no other way.
+/// Proposals are forwarded in batches, or individually if the leader does not support batches.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_forwarded_proposal_gets_its_own_reply() {
     const KEYS: usize = 100;
@@ -417,7 +418,7 @@ async fn each_forwarded_proposal_gets_its_own_reply() {
         let leader = fleet.leader().await;
         let follower = fleet.at(leader % 3 + 1).clone();
         assert!(follower.cached_range(b"/race/").unwrap().kvs.is_empty());
-        // Two race for each key.
+        // Two proposals race for each key.
         let key = |racer: usize| format!("/race/{}", racer / 2);
         let racers =
             (0..2 * KEYS).map(|racer| follower.propose(create(key(racer), racer.to_string())));

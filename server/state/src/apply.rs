@@ -1,4 +1,4 @@
-//! Applying committed commands.
+//! Applies committed commands to the key-value store.
 
 use bytes::Bytes;
 
@@ -13,22 +13,22 @@ use crate::layout::{
 };
 use crate::view::{Mutation, Overlay, StateError, View};
 
-/// Operations in one list of a transaction, and comparisons: as many as a scheduler binds at once
-/// with room to spare, few enough that one command cannot stall the log.
+/// Maximum number of comparisons, and of operations per branch, in a transaction. It comfortably exceeds the number of
+/// pods that the scheduler binds at once, and is small enough that one command cannot stall the log.
 pub const MAX_TXN_OPERATIONS: usize = 4096;
 
-/// Kubernetes' longest key is below 1 KiB (a name and a namespace of 253 bytes each).
+/// Maximum key size. The longest Kubernetes key is below 1 KiB (a name and a namespace of 253 bytes each).
 pub const MAX_KEY_BYTES: usize = 4096;
 
-/// What one command did.
+/// The result of applying one command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Step {
     pub reply: Reply,
-    /// In the order of the operations; all at one revision.
+    /// The watch events, in operation order. All have the same revision.
     pub events: Vec<Event>,
 }
 
-/// One command applied on its own.
+/// The result of applying a single command, including the mutations to write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Applied {
     pub reply: Reply,
@@ -36,7 +36,7 @@ pub struct Applied {
     pub mutations: Vec<Mutation>,
 }
 
-/// Applies one command; the mutations must be written as one.
+/// Applies one command. The returned mutations must be written atomically.
 pub fn apply(view: &dyn View, command: &Command) -> Result<Applied, StateError> {
     let mut transition = Transition::new(view)?;
     let step = transition.apply(command)?;
@@ -47,7 +47,7 @@ pub fn apply(view: &dyn View, command: &Command) -> Result<Applied, StateError> 
     })
 }
 
-/// Several commands on their way into one write: each sees what those before it did.
+/// Applies several commands as one write batch. Each command sees the effects of the earlier ones.
 pub struct Transition<'v> {
     store: Overlay<'v>,
     meta: Meta,
@@ -58,7 +58,7 @@ impl<'v> Transition<'v> {
         Ok(Transition::at(view, Meta::read(view)?))
     }
 
-    /// For who knows where the view stands: he has written it.
+    /// Starts a transition with known metadata, which saves a read for a caller that wrote the view itself.
     pub fn at(view: &'v dyn View, meta: Meta) -> Self {
         Transition {
             store: Overlay::new(view),
@@ -89,7 +89,7 @@ impl<'v> Transition<'v> {
         Ok(step)
     }
 
-    /// What to write, all of it or nothing.
+    /// Returns the mutations of all applied commands. They must be written atomically.
     pub fn finish(self) -> Vec<Mutation> {
         self.store.into_mutations()
     }
@@ -261,7 +261,7 @@ impl<'v> Transition<'v> {
         Ok(Some((change, event)))
     }
 
-    /// Moves the newest version of a key into its history.
+    /// Moves the current version of a key into its history, and returns it.
     fn move_to_history(&mut self, key: &Bytes) -> Result<Option<KeyValue>, StateError> {
         let Some(record) = self.record(key)? else {
             return Ok(None);
@@ -279,7 +279,7 @@ fn rejected(reason: String) -> Step {
     }
 }
 
-/// Refuses what has no meaning, whichever list would run.
+/// Validates a transaction. Both branches are checked, regardless of which one would run.
 fn validate(txn: &Txn) -> Result<(), String> {
     for (what, count) in [
         ("comparisons", txn.compare.len()),

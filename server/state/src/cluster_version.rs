@@ -1,18 +1,18 @@
-//! Levels: what all members of a cluster understand.
+//! Cluster versions: the set of commands that all members of a cluster support.
 //!
-//! While a cluster is upgraded, servers of two releases apply the same log. A command that one of them does not know
-//! would stop it, and one that two of them apply differently would set them apart. So everything new belongs to a level,
-//! and the state itself says which level all members have agreed on ([`Meta::level`]): it begins at 1, is raised by
-//! [`Command::FinalizeVersion`] when all members can apply more, and never falls.
+//! During an upgrade, servers of two releases apply the same log. A command that one of them does not support would
+//! stop it, and a command that they apply differently would make them diverge. Every new feature therefore belongs to a
+//! cluster version, and the state records the finalized version ([`Meta::cluster_version`]). It starts at 1, is
+//! increased by [`Command::FinalizeVersion`] when all members support a higher one, and never decreases.
 //!
-//! | level | brings |
+//! | version | introduces |
 //! |---|---|
-//! | 1 | what commit 12b4c14 knew: [`Command::Txn`], [`Command::Compact`] |
-//! | 2 | [`Command::FinalizeVersion`], and the level itself in [`Meta`]; Secrets that are encrypted, which are bytes like others here |
+//! | 1 | the commands of commit 12b4c14: [`Command::Txn`], [`Command::Compact`] |
+//! | 2 | [`Command::FinalizeVersion`] and the version field in [`Meta`]; encrypted Secrets, which are opaque bytes to this crate |
 //!
-//! Who adds a command, a part of one, or another way of applying one, adds it to [`MAX_CLUSTER_VERSION`], or to the next where that was
-//! released: a row above, an arm in [`Command::level`], and where applying changes, a look at the level in
-//! [`apply`](mod@crate::apply).
+//! A new command, field or apply behaviour belongs to [`MAX_CLUSTER_VERSION`], or to the next version if that one has
+//! been released. Add a row above and an arm in [`Command::required_version`]. If the apply behaviour changes, also
+//! check the version in [`apply`](mod@crate::apply).
 
 use crate::command::Command;
 #[cfg(doc)]
@@ -20,14 +20,14 @@ use crate::layout::Meta;
 
 pub type ClusterVersion = u32;
 
-/// What every release knows.
+/// The cluster version that every release supports.
 pub const FIRST_CLUSTER_VERSION: ClusterVersion = 1;
-/// The greatest that this one knows.
+/// The highest cluster version that this release supports.
 pub const MAX_CLUSTER_VERSION: ClusterVersion = 2;
 
 impl Command {
-    /// The level that a cluster must have agreed on before this may be proposed. A level is raised by who has made sure of
-    /// it.
+    /// Returns the cluster version that must be finalized before this command may be proposed. The leader proposes
+    /// `FinalizeVersion` directly, after checking that all members support it.
     pub fn required_version(&self) -> ClusterVersion {
         match self {
             Command::Txn(_) | Command::Compact { .. } => FIRST_CLUSTER_VERSION,

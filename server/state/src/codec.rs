@@ -1,9 +1,9 @@
-//! Commands as bytes, for the log.
+//! Binary encoding of commands in the Raft log.
 //!
-//! Decoding copies nothing: keys and values are slices of the entry they came in. All numbers are
-//! big-endian; a list is its length and then its items; a string of bytes is its length and itself.
-//! The first byte says what follows, so that later versions can add forms and still read old logs; which members can
-//! read them is a matter of [levels](crate::level).
+//! Decoding is zero-copy: keys and values are slices of the log entry. Integers are big-endian, and lists and byte
+//! strings are prefixed with their length. The first byte is a tag for the command type, so later releases can add
+//! commands and still read old logs. The [cluster version](crate::cluster_version) ensures that all members can decode
+//! them.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
@@ -21,7 +21,7 @@ const PUT: u8 = 1;
 const DELETE: u8 = 2;
 const GET: u8 = 3;
 
-/// The bytes are no command, or one of a later version.
+/// Error returned when bytes are not a valid command, or are a command of a later release.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CodecError {
     #[error("the command is truncated")]
@@ -86,7 +86,7 @@ impl Command {
         out.freeze()
     }
 
-    /// The size of what [`encode`](Self::encode) makes.
+    /// Returns the size in bytes of the output of [`encode`](Self::encode).
     pub fn encoded_bytes(&self) -> usize {
         let txn = match self {
             Command::Txn(txn) => txn,
@@ -160,7 +160,7 @@ fn take_list<T>(
     take: fn(&mut Bytes) -> Result<T, CodecError>,
 ) -> Result<Vec<T>, CodecError> {
     let length = take_u32(from)? as usize;
-    // No item is shorter than 5 bytes: a length that lies allocates nothing.
+    // Every item is at least 5 bytes long, so an overstated length is rejected before allocating.
     if length > from.len() / 5 {
         return Err(CodecError::Short);
     }

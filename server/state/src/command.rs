@@ -1,29 +1,29 @@
-//! What can be asked of the state machine, and what it answers.
+//! Commands, replies, watch events and range requests of the state machine, modelled on etcd's KV API.
 
 use bytes::Bytes;
 
 use crate::cluster_version::ClusterVersion;
 
-/// The store's logical clock, as etcd's: one per transaction that changes something, from 1.
-/// A Kubernetes `resourceVersion` is the decimal form of the object's `mod_revision`.
+/// The store's logical clock, as in etcd. It starts at 1 and increases with each transaction that changes something. A
+/// Kubernetes `resourceVersion` is the object's `mod_revision` in decimal.
 pub type Revision = u64;
 
-/// One replicated command: an entry of the Raft log.
+/// A replicated command, stored as one entry of the Raft log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
-    /// Compare, then do one of two lists of operations atomically, at one revision.
+    /// Evaluates the comparisons, then runs one of two lists of operations atomically, at one revision.
     Txn(Txn),
-    /// Forget everything that only revisions before this one can see.
+    /// Discards the history that is visible only before this revision.
     Compact { revision: Revision },
-    /// All members understand this [level](crate::level): what it brings may be proposed from now on. Answered as a
-    /// transaction without operations, which succeeds where the level was lower.
+    /// Finalizes a [cluster version](crate::cluster_version) that all members support, which allows its commands to be
+    /// proposed. The reply is an empty transaction reply, which succeeds if the previous version was lower.
     FinalizeVersion { version: ClusterVersion },
-    /// A command of a release to come: changes nothing. For tests of levels.
+    /// A no-op that stands in for a command of a future release. Used to test cluster versions.
     #[doc(hidden)]
     Future,
 }
 
-/// etcd's transaction: `success` when every comparison holds, `failure` otherwise.
+/// An etcd-style transaction: runs `success` if every comparison holds, and `failure` otherwise.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Txn {
     pub compare: Vec<Compare>,
@@ -33,7 +33,7 @@ pub struct Txn {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Compare {
-    /// The key's last modification happened at this revision; 0 means the key does not exist.
+    /// The key was last modified at this revision. 0 means that the key does not exist.
     ModRevision { key: Bytes, equals: Revision },
     /// The key exists.
     Exists { key: Bytes },
@@ -46,14 +46,14 @@ pub enum Operation {
     Get { key: Bytes },
 }
 
-/// What [`Command`]s answer, in the same order of variants.
+/// The reply to a [`Command`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
     Txn(TxnReply),
     Compacted {
         revision: Revision,
     },
-    /// The command could not be applied as asked; nothing changed.
+    /// The command was invalid and changed nothing.
     Rejected {
         reason: String,
     },
@@ -61,10 +61,10 @@ pub enum Reply {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TxnReply {
-    /// The store's revision after this transaction. When it changed something, this is the
-    /// `mod_revision` of every key that it put.
+    /// The store's revision after this transaction. If the transaction changed something, this is the `mod_revision` of
+    /// every key that it put.
     pub revision: Revision,
-    /// Whether every comparison held.
+    /// True if every comparison held.
     pub succeeded: bool,
     /// One result for each operation that ran.
     pub results: Vec<OperationResult>,
@@ -72,11 +72,11 @@ pub struct TxnReply {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OperationResult {
-    /// The value that the put replaced.
+    /// Contains the value that the put replaced, if any.
     Put {
         previous: Option<KeyValue>,
     },
-    /// The value that was deleted; `None` when there was nothing.
+    /// Contains the deleted value, or `None` if the key did not exist.
     Delete {
         previous: Option<KeyValue>,
     },
@@ -89,11 +89,11 @@ pub enum OperationResult {
 pub struct KeyValue {
     pub key: Bytes,
     pub value: Bytes,
-    /// Revision at which the key last came into being.
+    /// Revision at which the key was last created.
     pub create_revision: Revision,
-    /// Revision of its last change.
+    /// Revision at which the key was last modified.
     pub mod_revision: Revision,
-    /// Changes since it came into being, from 1.
+    /// Number of writes to the key since it was created, starting at 1.
     pub version: u64,
 }
 
@@ -103,43 +103,43 @@ pub enum EventKind {
     Delete,
 }
 
-/// One change to one key, as watchers see it.
+/// A watch event: one change to one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
     pub kind: EventKind,
-    /// After a put: the new value. After a delete: the key, an empty value and the deletion's
-    /// revision as `mod_revision`.
+    /// For a put, the new value. For a delete, the key with an empty value and the deletion's revision as
+    /// `mod_revision`.
     pub kv: KeyValue,
-    /// The value before, while that is not compacted.
+    /// The previous value, unless it has been compacted.
     pub previous: Option<KeyValue>,
 }
 
-/// Keys from `start` (included) to `end` (excluded), as they were at `revision`.
+/// A request for the keys from `start` (inclusive) to `end` (exclusive) at `revision`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RangeRequest {
     pub start: Bytes,
-    /// Empty: the single key `start`.
+    /// End of the range. If empty, only the key `start` is read.
     pub end: Bytes,
-    /// `None`: the newest applied revision.
+    /// The revision to read at. `None` means the latest applied revision.
     pub revision: Option<Revision>,
-    /// 0: no limit.
+    /// Maximum number of keys to return. 0 means no limit.
     pub limit: usize,
-    /// Bytes of values after which no further key is taken; 0: no limit.
+    /// No more keys are returned once their values reach this many bytes. 0 means no limit.
     pub limit_bytes: usize,
-    /// Leave out how many keys remain: counting them reads them all.
+    /// Skip counting the remaining keys, which requires reading all of them.
     pub skip_count: bool,
-    /// Count and revisions only.
+    /// Return the keys and their revisions without values.
     pub keys_only: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RangeReply {
-    /// The newest revision of the store when the range was read.
+    /// The latest revision of the store at the time of the read.
     pub revision: Revision,
     pub kvs: Vec<KeyValue>,
-    /// More keys lie behind the last one returned.
+    /// True if the range has more keys after the last one returned.
     pub more: bool,
-    /// Keys in the range beyond those returned; 0 when `more` is false, or where they were not to be counted.
+    /// Number of keys in the range after those returned. 0 if `more` is false or counting was skipped.
     pub remaining: u64,
 }
 

@@ -1,4 +1,4 @@
-//! What happened after a revision, for watches that start in the past or have fallen behind.
+//! Reads past watch events from the store, for watches that start at an old revision or have fallen behind.
 
 use bytes::Bytes;
 
@@ -9,7 +9,7 @@ use crate::layout::{
 };
 use crate::view::{StateError, View};
 
-/// Everything that happened at one revision.
+/// All events of one revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RevisionEvents {
     pub revision: Revision,
@@ -18,16 +18,16 @@ pub struct RevisionEvents {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EventPage {
-    /// Revisions with matching events only, ascending.
+    /// The revisions that have matching events, in ascending order.
     pub revisions: Vec<RevisionEvents>,
-    /// Everything up to this revision has been looked at: where to go on from.
+    /// The last revision that was scanned. The next page starts after it.
     pub through: Revision,
-    /// The newest revision; the page is the last one when `through` has reached it.
+    /// The latest revision of the store. This is the last page if `through` has reached it.
     pub newest: Revision,
 }
 
-/// Events of keys from `start` to `end` (empty `end`: the key `start` alone) after the revision
-/// `after`, looking at no more than `limit` revisions.
+/// Returns the events after revision `after` for the keys from `start` to `end`, or only for `start` if `end` is empty.
+/// Scans at most `limit` revisions.
 pub fn events(
     view: &dyn View,
     start: &[u8],
@@ -73,13 +73,13 @@ pub fn events(
         page.through = revision;
     }
     if scanned < limit {
-        // No change is left: an empty store is at revision 1, which changed nothing.
+        // No changes remain. This also covers an empty store, whose revision 1 has no change record.
         page.through = meta.revision;
     }
     Ok(page)
 }
 
-/// Whether a key lies in a range as [`RangeRequest`](crate::RangeRequest) means it.
+/// Returns true if a key is in a range, with the semantics of [`RangeRequest`](crate::RangeRequest).
 pub fn in_range(key: &[u8], start: &[u8], end: &[u8]) -> bool {
     if end.is_empty() {
         key == start
@@ -107,7 +107,7 @@ fn event(view: &dyn View, revision: Revision, change: Change) -> Result<Event, S
     })
 }
 
-/// The version of a key that was made at exactly this revision.
+/// Returns the version of a key that was written at exactly this revision.
 fn version(
     view: &dyn View,
     key: &Bytes,

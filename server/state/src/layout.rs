@@ -1,16 +1,16 @@
-//! How keys, revisions and events lie in the store.
+//! Storage layout of the MVCC keys, revisions and events.
 //!
-//! | store key | value | what |
+//! | store key | value | contents |
 //! |---|---|---|
-//! | `m` | [`Meta`] | the revision and how far the store is compacted |
-//! | `l` key | [`Record`] | the newest version of every live key: a point read, and a prefix list in one scan |
-//! | `h` escaped key, revision | [`Record`] | a version that a later one replaced; version 0 is a deletion |
-//! | `r` revision | [`Change`]s | what happened at that revision: the source of watches, and of compaction's work list |
+//! | `m` | [`Meta`] | the current revision and the compaction progress |
+//! | `l` key | [`Record`] | the current version of each live key, for point reads and single-scan prefix lists |
+//! | `h` escaped key, revision | [`Record`] | a superseded version; version 0 is a tombstone |
+//! | `r` revision | [`Change`]s | the changes at that revision, used by watches and by compaction |
 //!
-//! A put moves the version it replaces from `l` to `h`, so creating an object writes its value once.
-//! The state at a revision is the `l` record when that is old enough, else the last `h` record at or
-//! before it. Revisions are big-endian. In `h`, a zero byte within the key is `00 FF` and its end
-//! is `00 01`, so that the order of store keys is the order of keys and then of revisions.
+//! A put moves the replaced version from `l` to `h`, so creating an object writes its value only once. The state of a
+//! key at a revision is its `l` record if that is old enough, and otherwise its last `h` record at or before the
+//! revision. Revisions are big-endian. In `h`, a zero byte in the key is escaped as `00 FF` and the key ends with `00
+//! 01`, so store keys sort by key and then by revision.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
@@ -27,31 +27,31 @@ const CHANGES: u8 = b'r';
 const ESCAPED_ZERO: [u8; 2] = [0x00, 0xFF];
 const END_OF_KEY: [u8; 2] = [0x00, 0x01];
 
-/// Where the store stands.
+/// Store metadata: the current revision, the compaction progress and the cluster version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Meta {
     pub revision: Revision,
     /// Revisions before this one cannot be read.
     pub compacted: Revision,
-    /// What only revisions up to this one needed has been deleted; runs after `compacted`.
+    /// History up to this revision has been physically deleted. It trails `compacted`.
     pub swept: Revision,
-    /// What all members [understand](crate::level).
+    /// The finalized [cluster version](crate::cluster_version).
     pub cluster_version: ClusterVersion,
 }
 
-/// Follows the three numbers of [`Meta`] from level 2 on. The first release knows nothing behind them: it does not open
-/// what it could not go on with.
+/// Protobuf fields that follow the three revisions of [`Meta`] from cluster version 2 on. The first release rejects
+/// these trailing bytes, so it does not open a store that it cannot use.
 #[derive(Clone, PartialEq, Message)]
 struct MetaSince2 {
     #[prost(uint32, tag = "1")]
     level: ClusterVersion,
 }
 
-/// Of the three numbers.
+/// Encoded size of the three revisions in [`Meta`].
 const META_BYTES: usize = 24;
 
 impl Default for Meta {
-    /// An empty store is at revision 1, as etcd's: to clients of Kubernetes a version of 0 means none.
+    /// An empty store is at revision 1, as in etcd, because Kubernetes clients treat `resourceVersion` 0 as unset.
     fn default() -> Meta {
         Meta {
             revision: 1,
@@ -100,7 +100,7 @@ impl Meta {
     }
 }
 
-/// One version of a key. Version 0 says that the key was deleted at `mod_revision`.
+/// One version of a key. Version 0 is a tombstone: the key was deleted at `mod_revision`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
     pub create_revision: Revision,
@@ -161,12 +161,12 @@ impl Record {
     }
 }
 
-/// One change at a revision, without values: those are in the records it names.
+/// One change at a revision. The values are stored in the records that it refers to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
     pub kind: EventKind,
     pub key: Bytes,
-    /// Revision of the version that this change replaced; 0 when there was none.
+    /// Revision of the version that this change replaced, or 0 if there was none.
     pub replaced: Revision,
 }
 
@@ -224,12 +224,12 @@ pub fn live_key(key: &[u8]) -> Bytes {
     out.freeze()
 }
 
-/// The key behind a store key made by [`live_key`].
+/// Returns the key that a [`live_key`] store key encodes.
 pub fn key_of_live(store_key: &Bytes) -> Bytes {
     store_key.slice(1..)
 }
 
-/// Store key of a replaced version, or where its key's history begins (revision 0).
+/// Returns the store key of a superseded version. Revision 0 gives the start of the key's history.
 pub fn history_key(key: &[u8], revision: Revision) -> Bytes {
     let mut out = BytesMut::with_capacity(key.len() + 16);
     escape(key, &mut out);
@@ -238,7 +238,8 @@ pub fn history_key(key: &[u8], revision: Revision) -> Bytes {
     out.freeze()
 }
 
-/// Before the history of `key` and of every key after it, behind that of every key before it.
+/// Returns a scan bound that sorts before the history of `key` and of all later keys, and after the history of all
+/// earlier keys.
 pub fn history_bound(key: &[u8]) -> Bytes {
     let mut out = BytesMut::with_capacity(key.len() + 8);
     escape(key, &mut out);
@@ -256,7 +257,7 @@ fn escape(key: &[u8], out: &mut BytesMut) {
     }
 }
 
-/// The key and revision behind a store key made by [`history_key`].
+/// Returns the key and revision that a [`history_key`] store key encodes.
 pub fn parse_history_key(store_key: &Bytes) -> Result<(Bytes, Revision), StateError> {
     let corrupt = || StateError::Corrupt {
         what: "history key",
@@ -291,7 +292,7 @@ pub fn changes_key(revision: Revision) -> Bytes {
     out.freeze()
 }
 
-/// Behind every store key made by [`changes_key`].
+/// Returns a scan bound that sorts after every [`changes_key`].
 pub fn changes_end() -> Bytes {
     Bytes::from_static(&[CHANGES + 1])
 }
@@ -335,7 +336,7 @@ mod tests {
         meta.cluster_version = 2;
         let second = [&first[..], &[8, 2]].concat();
         assert_eq!(meta.encode(), second);
-        // And a field of a later release.
+        // An unknown field from a later release is ignored.
         let later = [&second[..], &[16, 1]].concat();
         assert_eq!(Meta::decode(&later), Some(meta));
         for cut in 0..META_BYTES {

@@ -1,15 +1,15 @@
-//! The replicated state machine, as plain functions.
+//! The replicated MVCC key-value state machine, as pure functions.
 //!
-//! In: a committed [`Command`] and a readable [`View`] of everything applied before it.
-//! Out: a [`Reply`], the [`Event`]s that watchers see, and the [`Mutation`]s that bring the view
-//! forward. [`range()`] and [`events()`] read a view at a revision.
+//! Applying takes a committed [`Command`] and a [`View`] of everything applied before it. It returns a [`Reply`], the
+//! watch [`Event`]s, and the [`Mutation`]s to write to the store. [`range()`] and [`events()`] read a view at a
+//! revision.
 //!
-//! Keeps invariants I2 (apply is total, deterministic, reads no clock) and the MVCC part of I3
-//! (a revision, once read, never changes until it is compacted). An error from here means that the
-//! store is unreadable or not ours; whoever applies the log must stop, not go on.
+//! This crate maintains invariant I2 (apply is total and deterministic, and reads no clock) and the MVCC part of I3 (a
+//! revision never changes once read, until it is compacted). Any error means that the store is unreadable or malformed,
+//! and the caller must stop applying the log.
 //!
-//! How the store is laid out, and why listing the newest state needs no history, is told in [`layout`]; how servers of
-//! two releases apply one log, in [`cluster_version`]. Deliberately not here: disks, threads, sockets, time, Raft.
+//! [`layout`] describes the storage layout, and why listing the latest state needs no history. [`cluster_version`]
+//! describes how servers of two releases apply one log. Out of scope: disks, threads, sockets, time and Raft.
 
 #![forbid(unsafe_code)]
 
@@ -40,7 +40,7 @@ pub use range::range;
 pub use revision_bump::bump_revision;
 pub use view::{MemoryView, Mutation, Overlay, Pairs, StateError, View};
 
-/// Where the store stands: its revision, and how far it is compacted.
+/// Reads the store metadata, including the current and the compacted revision.
 pub fn meta(view: &dyn View) -> Result<Meta, StateError> {
     Meta::read(view)
 }

@@ -1,4 +1,4 @@
-//! Reading keys as they were at a revision.
+//! Range reads at a given revision.
 
 use bytes::Bytes;
 
@@ -55,7 +55,7 @@ pub fn range(view: &dyn View, request: &RangeRequest) -> Result<RangeReply, Rang
                 reply.more = true;
                 reply.remaining = match request.skip_count {
                     true => 0,
-                    // Nobody needs their values.
+                    // Count the remaining keys without decoding their values.
                     false if is_newest => {
                         view.count(&live_key(&kv.key), &live_key(&request.end))?
                     }
@@ -81,7 +81,7 @@ pub fn range(view: &dyn View, request: &RangeRequest) -> Result<RangeReply, Rang
     Ok(reply)
 }
 
-/// One key as it is now.
+/// Returns the current version of a key.
 fn get(view: &dyn View, key: &Bytes) -> Result<Option<KeyValue>, StateError> {
     let live = live_key(key);
     let record = view.get(&live)?.map(|value| Record::decode(&live, &value));
@@ -90,7 +90,7 @@ fn get(view: &dyn View, key: &Bytes) -> Result<Option<KeyValue>, StateError> {
         .map(|record| record.into_key_value(key.clone())))
 }
 
-/// One key as it was at a revision that is not compacted.
+/// Returns the version of a key at a revision, which must not be compacted.
 pub(crate) fn get_at(
     view: &dyn View,
     key: &Bytes,
@@ -124,7 +124,7 @@ fn newest<'a>(view: &'a dyn View, request: &RangeRequest) -> KeyValues<'a> {
     }))
 }
 
-/// Merges the newest versions that are old enough with the histories of the keys.
+/// Returns the range at a past revision, by merging the live versions that are old enough with the key histories.
 fn at_revision<'a>(
     view: &'a dyn View,
     request: &RangeRequest,
@@ -159,7 +159,7 @@ fn at_revision<'a>(
     }))
 }
 
-/// For every key with a history, its last version at or before `revision`.
+/// Returns the last version at or before `revision` of every key that has a history.
 fn past<'a>(
     view: &'a dyn View,
     request: &RangeRequest,

@@ -1,4 +1,5 @@
-//! Going on at a much later revision, without the history before it.
+//! Revision bump after a restore, like etcd's `--bump-revision` with `--mark-compacted`: continues at a much later
+//! revision and discards the history before it.
 
 use bytes::Bytes;
 
@@ -6,13 +7,13 @@ use crate::compaction::{COMPACT_REVISIONS, sweep};
 use crate::layout::{META_KEY, Meta};
 use crate::view::{Mutation, Overlay, StateError, View};
 
-/// More than a cluster writes in the time that a copy of its state can be behind: at 10,000 a second, a day's.
+/// Size of the bump. It exceeds the writes that a backup can be missing: about one day at 10,000 writes per second.
 const REVISION_BUMP: u64 = 1_000_000_000;
 
-/// A step of it: what to write, and whether that was the last.
+/// Performs one step of the revision bump. Returns the mutations to write, and true if this was the last step.
 ///
-/// A state that is older than what clients have seen would give revisions out again that they know with other contents,
-/// and their watches would miss what happens up to them. After this all of them are told that theirs is gone, and list anew.
+/// A restored state that is older than what clients have seen would reuse revisions with different contents, and their
+/// watches would miss events. After the bump, those revisions are reported as compacted, so all clients relist.
 pub fn bump_revision(view: &dyn View) -> Result<(Vec<Mutation>, bool), StateError> {
     let mut meta = Meta::read(view)?;
     let mut store = Overlay::new(view);

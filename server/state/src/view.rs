@@ -1,4 +1,4 @@
-//! What the state machine reads from, and how several commands share one write.
+//! The read-only view of the store, and an overlay that lets several commands share one write batch.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -6,7 +6,7 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 
-/// The store cannot be read, or holds what this program did not write.
+/// The store cannot be read, or contains malformed data.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StateError {
     #[error("failed to read the store: {0}")]
@@ -15,33 +15,33 @@ pub enum StateError {
     Corrupt { what: &'static str, key: Bytes },
 }
 
-/// Key and value pairs in the order of their keys.
+/// An iterator over key-value pairs in key order.
 pub type Pairs<'a> = Box<dyn Iterator<Item = Result<(Bytes, Bytes), StateError>> + 'a>;
 
-/// An ordered map of bytes, unchanging while it is borrowed.
+/// An ordered map of byte strings that does not change while it is borrowed.
 pub trait View {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StateError>;
-    /// From `start` (included) to `end` (excluded), ascending.
+    /// Returns the pairs from `start` (inclusive) to `end` (exclusive) in ascending order.
     fn scan<'a>(&'a self, start: &[u8], end: &[u8]) -> Pairs<'a>;
-    /// How many keys [`scan`](Self::scan) would find.
+    /// Returns the number of keys that [`scan`](Self::scan) would return.
     fn count(&self, start: &[u8], end: &[u8]) -> Result<u64, StateError> {
         self.scan(start, end)
             .try_fold(0, |count, pair| pair.map(|_| count + 1))
     }
 }
 
-/// One change to the store; `None` deletes.
+/// One change to the store. A value of `None` deletes the key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mutation {
     pub key: Bytes,
     pub value: Option<Bytes>,
 }
 
-/// A view with changes on top that are not written yet.
+/// A view with pending, unwritten changes on top of a base view.
 pub struct Overlay<'v> {
     base: &'v dyn View,
     changes: BTreeMap<Bytes, Option<Bytes>>,
-    /// What was read from below: a transaction compares a key and then writes it.
+    /// Cache of reads from the base view, because a transaction compares a key and then writes it.
     read: RefCell<BTreeMap<Bytes, Option<Bytes>>>,
 }
 
@@ -62,7 +62,7 @@ impl<'v> Overlay<'v> {
         self.changes.insert(key, None);
     }
 
-    /// The changes in the order of their keys, one for each key.
+    /// Returns the final change to each key, in key order.
     pub fn into_mutations(self) -> Vec<Mutation> {
         self.changes
             .into_iter()
@@ -104,7 +104,7 @@ impl View for Overlay<'_> {
                         std::cmp::Ordering::Less => return base.next(),
                         std::cmp::Ordering::Greater => true,
                         std::cmp::Ordering::Equal => {
-                            // The change hides what is below it.
+                            // The pending change shadows the base value.
                             base.next();
                             true
                         }
@@ -118,7 +118,7 @@ impl View for Overlay<'_> {
     }
 }
 
-/// A view in memory, for tests and for the simulator.
+/// An in-memory view, for tests and the simulator.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemoryView {
     pairs: BTreeMap<Bytes, Bytes>,

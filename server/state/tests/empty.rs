@@ -1,4 +1,4 @@
-//! An empty store: at revision 1, which changed nothing.
+//! Tests of an empty store, which is at revision 1 without any changes.
 
 use trireme_state::{MemoryView, events};
 

@@ -1,4 +1,4 @@
-//! The state machine beside a naive one that keeps every revision whole.
+//! Property tests that compare the state machine with a naive model that keeps a full copy of every revision.
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -8,7 +8,7 @@ use trireme_state::{
     digest, meta,
 };
 
-/// Few keys, some with zero bytes and common prefixes, so that they meet.
+/// Generates keys from a small set, with zero bytes and common prefixes, so that operations collide.
 fn key() -> impl Strategy<Value = Bytes> {
     prop::sample::select(vec!["a", "a\0", "a\0b", "ab", "b", "b\u{1}", "c", "ca"])
         .prop_map(|key| Bytes::from_static(key.as_bytes()))
@@ -139,13 +139,13 @@ fn compaction_leaves_nothing_behind() {
     }));
     let (reply, first) = run(Command::Compact { revision: 6002 });
     assert_eq!(reply, Reply::Compacted { revision: 6002 });
-    // Bounded work: not all at once, but each further command does its share.
+    // Compaction is incremental: each following command deletes a bounded share.
     assert!(first > 1000, "{first}");
     let mut left = first;
     for _ in 0..1000 {
         left = run(put("c", "3")).1;
     }
-    // meta, a, c, and for each of c's 1,000 revisions its change and all but the last version.
+    // What remains: the metadata, `a`, `c`, and for `c` its 1,000 change records and 999 superseded versions.
     assert_eq!(left, 3 + 1000 + 999);
     assert_eq!(meta(&view).unwrap().swept, 6002);
 }
@@ -199,7 +199,7 @@ fn operations_see_those_before_them() {
         panic!()
     };
     assert!(!reply.succeeded);
-    // An empty store is at 1.
+    // An empty store is at revision 1.
     assert_eq!(reply.revision, 2);
     let OperationResult::Get { found: None } = &reply.results[0] else {
         panic!()

@@ -1,19 +1,18 @@
-//! Streams configuration as xDS: aggregated, state of the world and delta.
+//! The xDS server: streams configuration over ADS, in both the state-of-the-world and delta variants.
 //!
-//! In: a [`Source`] that answers for each node with its [`View`], and the requests of its
-//! stream. Out: responses with what changed and nothing else, and a [`Registry`] of what every
-//! connected workload has acknowledged or refused.
+//! Input: a [`Source`] that provides a [`View`] for each node, and the discovery requests of the node's stream. Output:
+//! responses that contain only what changed, and a [`Registry`] of what each connected workload has ACKed or NACKed.
 //!
 //! Invariants:
-//! - A stream holds at most one unacknowledged response of a kind; what changes meanwhile is sent
-//!   as one later change. A slow client therefore costs a few responses, however much changes.
-//! - Make before break: clusters, then endpoints, then listeners, then routes; a cluster is
-//!   withdrawn only after the listeners and routes without it were acknowledged.
-//! - Versions are digests of content, equal on all servers, so that a client that reconnects
-//!   elsewhere is sent only what differs from what it has.
+//! - A stream has at most one unacknowledged response per resource type. Changes in the meantime are coalesced into one
+//!   later response, so a slow client costs a few responses regardless of the rate of change.
+//! - Make before break: clusters, then endpoints, listeners and routes. A cluster is removed only after the client has
+//!   acknowledged listeners and routes that do not use it.
+//! - Versions are content digests and are identical on all servers, so a client that reconnects to another server
+//!   receives only what differs.
 //!
-//! [`session`] is the protocol without I/O; [`service`] is the I/O without protocol. What a
-//! workload should get is decided in server/mesh.
+//! [`session`] implements the protocol without I/O, and [`service`] the gRPC I/O. `server/mesh` generates each
+//! workload's configuration.
 
 #![forbid(unsafe_code)]
 

@@ -1,8 +1,8 @@
-//! The real source: configuration that `trireme-mesh` makes from the cluster's objects.
+//! The production xDS source: configuration that `trireme-mesh` generates from the cluster's objects.
 //!
-//! Whoever follows the objects hands changes to [`MeshSource::apply`]. Streams wake, and each asks
-//! for what concerns its own workload when it can send: work is done once a change and workload,
-//! never for those who cannot take it.
+//! The informer passes object changes to [`MeshSource::apply`], which wakes the streams. Each stream generates what
+//! affects its workload only when it is ready to send, so work is done at most once per change and workload, and never
+//! for a client that cannot receive it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{
@@ -23,37 +23,37 @@ use trireme_xds::pb::envoy::config::core::v3::Node;
 
 use crate::source::{ChangeLog, Resource, Resources, Source, SourceError, View, Workload};
 
-/// Changes that are remembered for streams which have not looked yet. One that is further behind
-/// makes everything of its workload again: 1,024 batches are seconds of heavy churn.
+/// Maximum number of invalidations retained for streams that have not caught up. A stream that is further behind
+/// regenerates all of its configuration. 1,024 batches are seconds of heavy churn.
 const MAX_RETAINED_INVALIDATIONS: usize = 1024;
 
-/// What a workload's certificate is to be.
+/// The parameters for issuing a workload certificate.
 #[derive(Clone, PartialEq, Eq)]
 pub struct CertificateOrder {
     pub ca: SigningCa,
     pub identity: String,
     pub lifetime: Duration,
-    /// For a key that the workload has made: PKCS #10, in PEM.
+    /// The PEM-encoded PKCS #10 CSR, if the workload generated its own key.
     pub csr: Option<String>,
 }
 
-/// Makes a certificate and its key, both in PEM; the key is empty where there is a request.
+/// Issues a PEM certificate and private key. The key is empty if the order contains a CSR.
 pub type IssueFn = Box<dyn Fn(&CertificateOrder) -> Option<(Vec<u8>, Vec<u8>)> + Send + Sync>;
 
 /// The authenticated client of a stream.
 pub struct Principal {
-    /// `None` for an administrator.
+    /// The client's service account, or `None` for an administrator.
     pub service_account: Option<String>,
-    /// Its token is bound to the pod that its node names.
+    /// True if the client's token is bound to the pod named in its node ID.
     pub is_pod: bool,
-    /// Returns whether RBAC lets it `get` a Secret at this moment.
+    /// Returns true if RBAC currently allows the client to `get` a Secret.
     pub may_read: Box<dyn Fn(&ObjectKey) -> bool + Send + Sync>,
 }
 
-/// Finds the principal in the extensions of a stream's request.
+/// Extracts the principal from the extensions of a stream's request.
 pub type IdentifyFn = Box<dyn Fn(&Extensions) -> Option<Principal> + Send + Sync>;
 
-/// Shared by all streams of a server.
+/// An xDS source backed by a [`Mesh`], shared by all streams of a server.
 #[derive(Clone, Default)]
 pub struct MeshSource {
     shared: Arc<Shared>,
@@ -64,19 +64,19 @@ struct Shared {
     state: RwLock<State>,
     issue: OnceLock<IssueFn>,
     identify: OnceLock<IdentifyFn>,
-    /// The newest generation.
+    /// Broadcasts the latest generation.
     changes: watch::Sender<u64>,
 }
 
 #[derive(Default)]
 struct State {
     mesh: Mesh,
-    /// Whether every kind was listed once: before that, what is there is not what is missing.
+    /// True once every kind has been listed. Until then, a missing object may just not have been loaded.
     complete: bool,
     generation: u64,
-    /// Generation and content of each change, the newest last.
+    /// Recent invalidations with their generations, newest last.
     invalidations: VecDeque<(u64, Invalidation)>,
-    /// The newest generation that is no longer remembered.
+    /// The newest generation whose invalidation has been discarded.
     discarded: u64,
 }
 
@@ -85,19 +85,19 @@ impl MeshSource {
         MeshSource::default()
     }
 
-    /// From now on workloads that ask for a certificate get one made so.
+    /// Sets the function that issues workload certificates.
     pub fn set_issuer(&self, issue: IssueFn) {
-        // Told once, when the server is put together.
+        // Set once, during server startup.
         let _ = self.shared.issue.set(issue);
     }
 
-    /// Sets how clients are identified. A client without a principal gets no Secrets.
+    /// Sets the function that identifies clients. A client without a principal gets no Secrets.
     pub fn set_identifier(&self, identify: IdentifyFn) {
-        // Set once, when the server is assembled.
+        // Set once, during server startup.
         let _ = self.shared.identify.set(identify);
     }
 
-    /// Has every stream authorize its Secrets again, after a change of RBAC.
+    /// Makes every stream reauthorize its Secrets. Call this after an RBAC change.
     pub fn reauthorize(&self) {
         let state = self.shared.state.write();
         let invalidation = Invalidation {
@@ -107,8 +107,8 @@ impl MeshSource {
         self.announce(state.unwrap_or_else(PoisonError::into_inner), invalidation);
     }
 
-    /// Takes in a batch of changes as one and wakes the streams. Answers what it made stale.
-    /// Objects that cannot be understood are logged and leave things as they were.
+    /// Applies a batch of changes atomically, wakes the streams, and returns the combined invalidation. Malformed
+    /// objects are logged and ignored.
     pub fn apply(
         &self,
         batch: impl IntoIterator<Item = (&'static ObjectKind, Change)>,
@@ -146,7 +146,7 @@ impl MeshSource {
         self.shared.changes.send_replace(generation);
     }
 
-    /// From now on workloads are answered.
+    /// Marks the initial list as complete, so that workloads are served.
     pub fn complete(&self) {
         let mut state = self
             .shared
@@ -159,7 +159,7 @@ impl MeshSource {
         self.shared.changes.send_replace(generation);
     }
 
-    /// Forgets everything, before all objects are listed anew; workloads keep what they have.
+    /// Clears all state before a relist. Connected workloads keep their current configuration.
     pub fn restart(&self) {
         let mut state = self
             .shared
@@ -174,7 +174,8 @@ impl MeshSource {
         };
     }
 
-    /// Lends the mesh, for explanations and conditions. `None` before everything was listed.
+    /// Calls a function with the mesh, for example to explain a route or compute conditions. Returns `None` until the
+    /// initial list is complete.
     pub fn with<R>(&self, inspect: impl FnOnce(&Mesh) -> R) -> Option<R> {
         let state = self.shared.read();
         state.complete.then(|| inspect(&state.mesh))
@@ -183,7 +184,7 @@ impl MeshSource {
 
 impl Shared {
     fn read(&self) -> RwLockReadGuard<'_, State> {
-        // A panic while the mesh is changed is our own bug; what is inside stays readable.
+        // A panic during an update is a bug, but the state remains readable, so ignore poisoning.
         self.state.read().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -203,8 +204,9 @@ impl Source for MeshSource {
     }
 }
 
-/// Returns whether a workload is one that the principal has proven to be. A pod's labels come from the pod and never from
-/// the client, and a name that a client chose gives it nothing of a pod that another service account creates later.
+/// Returns true if the principal is authenticated as this workload. A pod's labels come from the API and never from the
+/// client. A client that claims a pod name in advance gets nothing of a pod that is later created under that name with
+/// another service account.
 fn is_authenticated_as(
     mesh: &Mesh,
     workload: &MeshWorkload,
@@ -260,7 +262,7 @@ impl MeshSource {
     }
 }
 
-/// One connected workload.
+/// One workload connected to the source.
 struct ConnectedWorkload {
     shared: Arc<Shared>,
     node: Node,
@@ -268,23 +270,24 @@ struct ConnectedWorkload {
     generated: Mutex<Generated>,
 }
 
-/// What was made for a workload.
+/// The configuration generated for one connected workload.
 struct Generated {
     workload: MeshWorkload,
     scope_version: ScopeVersion,
-    /// The generation up to which changes were taken in.
+    /// The generation up to which invalidations have been applied.
     applied: u64,
-    /// `None` when they have to be made anew.
+    /// The generated clusters, or `None` if they must be regenerated.
     clusters: Option<Arc<Resources>>,
     listeners: Option<Arc<Resources>>,
-    /// Of the kinds that are looked up.
+    /// Change logs for the resource types that are looked up by name.
     logs: BTreeMap<Kind, ChangeLog>,
-    /// What was made before, of which the same resources are kept.
+    /// The previously generated clusters, whose unchanged resources are reused.
     previous_clusters: Arc<Resources>,
     previous_listeners: Arc<Resources>,
-    /// For the key that it has made last.
+    /// The CSR for the workload's most recent key.
     csr: Option<String>,
-    /// Its certificate. A stream that asks for no other ends before that does.
+    /// The workload's certificate and the order that it was issued for. A stream that does not renew it is closed
+    /// before it expires.
     certificate: Option<(CertificateOrder, Arc<Resource>)>,
 }
 
@@ -318,7 +321,7 @@ impl Workload for ConnectedWorkload {
     fn with_view(&self, visit: &mut dyn FnMut(&mut dyn View)) {
         let state = self.shared.read();
         if !state.complete {
-            // Objects are being listed anew: what is missing now is not gone.
+            // A relist is in progress, so missing objects must not be treated as deleted.
             return;
         }
         let mut made = self.generated();
@@ -356,7 +359,7 @@ impl Generated {
         };
         self.applied = state.generation;
         let affected = affected.unwrap_or_else(|| {
-            // Its own pod has changed, or too much has: labels and place are read anew.
+            // The workload's own pod changed, or the stream is too far behind: reload its labels and locality.
             if let Ok(workload) = state.mesh.workload(node)
                 && is_authenticated_as(&state.mesh, &workload, principal)
             {
@@ -391,13 +394,13 @@ impl Generated {
     }
 }
 
-/// What a workload's stream sees while the mesh is lent to it.
+/// A workload's view of the mesh, valid while the read lock is held.
 struct WorkloadView<'a> {
     mesh: &'a Mesh,
     issue: Option<&'a IssueFn>,
     principal: Option<&'a Principal>,
     generated: &'a mut Generated,
-    /// Found once: a stream that begins asks for the endpoints of every cluster.
+    /// The workload's scope, cached because a new stream requests the endpoints of every cluster.
     scope: Option<Arc<Scope>>,
 }
 
@@ -422,7 +425,7 @@ impl WorkloadView<'_> {
         found.map(|resource| Arc::new(resource_of(Kind::Secret, resource)))
     }
 
-    /// The workload's own certificate.
+    /// Returns the workload's own certificate, issuing a new one if needed.
     fn workload_certificate(&mut self) -> Option<Arc<Resource>> {
         let (ca, identity) = self.mesh.identity(&self.generated.workload)?;
         let order = CertificateOrder {
@@ -470,7 +473,8 @@ impl WorkloadView<'_> {
 fn resource_of(kind: Kind, resource: trireme_mesh::Resource) -> Resource {
     let name: Arc<str> = resource.name.into();
     Resource {
-        // A cluster's endpoints have its name; for one that needs none nobody asks for them.
+        // A cluster's EDS resource has the cluster's name. Clients do not subscribe to it for clusters that do not use
+        // EDS.
         endpoints: (kind == Kind::Cluster).then(|| name.clone()),
         name,
         version: resource.version,

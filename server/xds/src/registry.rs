@@ -1,4 +1,4 @@
-//! Which workloads are connected, and what each has acknowledged.
+//! Registry of connected workloads and their xDS sync status.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -8,21 +8,21 @@ use trireme_xds::Kind;
 
 use crate::session::Protocol;
 
-/// How far a workload has followed in one kind.
+/// A workload's sync state for one resource type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KindState {
-    /// It asked, and there was nothing to send.
+    /// The workload subscribed, but there has been nothing to send.
     NotSent,
-    /// It has acknowledged what was sent last.
+    /// The workload has ACKed the last response.
     Synced,
-    /// It has yet to answer.
+    /// The workload has not yet ACKed or NACKed the last response.
     Stale,
-    /// It refused what was sent last and keeps what it had.
+    /// The workload NACKed the last response and keeps its previous configuration.
     Refused,
 }
 
 impl KindState {
-    /// As `trireme mesh status` prints it, in the manner of `istioctl proxy-status`.
+    /// Returns the state as `trireme mesh status` prints it, in the style of `istioctl proxy-status`.
     pub fn as_str(self) -> &'static str {
         match self {
             KindState::NotSent => "NOT SENT",
@@ -33,21 +33,21 @@ impl KindState {
     }
 }
 
-/// One kind of one workload.
+/// A workload's status for one resource type.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KindStatus {
     pub kind: Kind,
     pub state: KindState,
-    /// Version in force: what it acknowledged last; empty before that.
+    /// The active version, which is the last one ACKed. Empty until the first ACK.
     pub version: String,
     pub sent_version: String,
-    /// The text of its refusal.
+    /// The error message of the NACK, if any.
     pub error: String,
-    /// Resources that it holds.
+    /// The number of resources that the workload has.
     pub resources: usize,
 }
 
-/// One connected workload.
+/// The status of one connected workload.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WorkloadStatus {
     pub node_id: String,
@@ -57,7 +57,7 @@ pub struct WorkloadStatus {
     pub kinds: Vec<KindStatus>,
 }
 
-/// Every connected workload of one server.
+/// All workloads that are connected to this server.
 #[derive(Default)]
 pub struct Registry {
     state: Mutex<State>,
@@ -74,7 +74,7 @@ impl Registry {
         Arc::default()
     }
 
-    /// All, in the order in which they connected.
+    /// Returns all workloads, in the order in which they connected.
     pub fn workloads(&self) -> Vec<WorkloadStatus> {
         self.lock().workloads.values().cloned().collect()
     }
@@ -91,12 +91,12 @@ impl Registry {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        // Nothing panics while it is held.
+        // No code panics while holding the lock, so poisoning can be ignored.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// A workload's entry, which goes when its stream ends.
+/// Guard that removes a workload's registry entry when its stream ends.
 pub(crate) struct Registered {
     registry: Arc<Registry>,
     id: u64,

@@ -1,4 +1,5 @@
-//! Streams over gRPC: one task's worth of state a stream, driven by its own polling.
+//! The gRPC aggregated discovery service (ADS). Each stream owns its state and advances only when the transport polls
+//! it.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -21,30 +22,30 @@ use crate::registry::{Registered, Registry, WorkloadStatus};
 use crate::session::{Protocol, Response, Session, SessionError};
 use crate::source::{Source, SourceError, Workload};
 
-/// Streams at once on one server. A stream's own state is a few KB and grows with what it is
-/// subscribed to; 4,096 match the API's limit of connections.
+/// Maximum number of concurrent streams per server, equal to the API server's connection limit. A stream's state is a
+/// few KB plus its subscriptions.
 const MAX_STREAMS: usize = 4096;
-/// A client's request: names and versions of all that it holds. 10,000 resources with names of
-/// 100 bytes are 1.3 MB.
+/// Maximum size of a discovery request, which can list the name and version of every resource that the client has.
+/// 10,000 resources with 100-byte names take 1.3 MB.
 const MAX_REQUEST_BYTES: usize = 8 * 1024 * 1024;
-/// How long an identity that was proven once is believed: after that the client must connect
-/// again, with a token that is still good. Some minutes are added, different for each.
+/// Maximum stream lifetime. After it, the client must reconnect and authenticate again with a valid token. A per-stream
+/// jitter of some minutes is added.
 const MAX_STREAM_AGE: Duration = Duration::from_secs(3600);
 const MAX_STREAM_AGE_JITTER_SECS: u64 = 600;
 
-/// Says whether the caller, known by what the transport left in the extensions, may be this node.
-/// Asked at a stream's beginning, and before each response with secrets.
+/// Checks that the caller, identified by the request extensions, may act as this node. Called when a stream starts and
+/// before each response that contains secrets.
 pub type Admit = Arc<dyn Fn(&Extensions, &Node) -> Result<(), Status> + Send + Sync>;
 
-/// The aggregated discovery service.
+/// The aggregated discovery service (ADS).
 #[derive(Clone)]
 pub struct Ads {
-    /// Named in responses.
+    /// The control plane identifier sent in responses.
     pub server_name: Arc<str>,
     pub source: Arc<dyn Source>,
     pub admit: Admit,
     pub registry: Arc<Registry>,
-    /// Ends all streams.
+    /// Closes all streams when cancelled.
     pub closing: CancellationToken,
     streams: Arc<Semaphore>,
 }
@@ -67,7 +68,7 @@ impl Ads {
         }
     }
 
-    /// As a service for a gRPC server.
+    /// Converts this into a tonic gRPC service.
     pub fn into_service(self) -> AggregatedDiscoveryServiceServer<Ads> {
         AggregatedDiscoveryServiceServer::new(self)
             .max_decoding_message_size(MAX_REQUEST_BYTES)
@@ -122,7 +123,7 @@ impl AggregatedDiscoveryService for Ads {
     }
 }
 
-/// One of the two protocols on the wire.
+/// The message types of an xDS protocol variant: state of the world or delta.
 pub trait Wire: Send + 'static {
     const PROTOCOL: Protocol;
     type Request: Send + 'static;
@@ -173,7 +174,7 @@ impl Wire for Delta {
     }
 }
 
-/// What is known once the first request has named the node.
+/// The state of a stream after its first request has identified the node.
 struct Connected {
     node: Node,
     workload: Arc<dyn Workload>,
@@ -187,7 +188,7 @@ struct OpenStream<W: Wire> {
     extensions: Extensions,
     session: Session,
     connected: Option<Connected>,
-    /// When it last asked for a certificate.
+    /// When the client last requested a certificate.
     certificate_requested: Instant,
     expires: Instant,
     ended: bool,
@@ -195,15 +196,16 @@ struct OpenStream<W: Wire> {
 }
 
 impl<W: Wire> OpenStream<W> {
-    /// The next response. It is made when the transport asks for one, so that a client that does
-    /// not read has nothing made for it.
+    /// Returns the next response. It is generated only when the transport polls for one, so no work is done for a
+    /// client that is not reading.
     async fn step(mut self) -> Option<(Result<W::Response, Status>, Self)> {
         if self.ended {
             return None;
         }
         loop {
             if let Some(response) = self.next_response() {
-                // The token may have expired, or its pod or service account be deleted, since the stream began.
+                // Since the stream started, the token may have expired, or its pod or service account may have been
+                // deleted.
                 if response.kind == Kind::Secret
                     && let Some(connected) = &self.connected
                     && let Err(failure) = (self.ads.admit)(&self.extensions, &connected.node)
@@ -216,7 +218,8 @@ impl<W: Wire> OpenStream<W> {
             }
             let connected = self.connected.as_ref();
             let lifetime = connected.and_then(|it| it.workload.certificate_lifetime());
-            // Our proxy asks for the next one at half of it; others have to be made to.
+            // The Trireme proxy renews its certificate at half of its lifetime. Other clients are disconnected at two
+            // thirds, which makes them fetch a new one.
             let deadline = lifetime.map_or(self.expires, |lifetime| {
                 self.certificate_requested + lifetime * 2 / 3
             });

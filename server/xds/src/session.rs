@@ -1,5 +1,5 @@
-//! The protocol of one stream, without I/O: requests in, responses out, in an order in which
-//! nothing refers to what the client does not have yet.
+//! The xDS protocol state machine for one stream, without I/O. It turns requests into responses, ordered so that
+//! nothing refers to a resource that the client does not have yet.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use crate::registry::{KindState, KindStatus};
 use crate::source::{Resource, View};
 use crate::subscription::{Change, MAX_NAMES, Subscription};
 
-/// Which of xDS's two protocols a stream speaks.
+/// The xDS protocol variant of a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Protocol {
     StateOfTheWorld,
@@ -29,7 +29,7 @@ impl Protocol {
     }
 }
 
-/// Why a stream is ended.
+/// A protocol error that closes the stream.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SessionError {
     #[error("subscribed to {count} {kind} resource names, but the limit per stream is {MAX_NAMES}")]
@@ -38,19 +38,19 @@ pub enum SessionError {
     Nonce(String),
 }
 
-/// What is sent of one kind.
+/// A discovery response for one resource type.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Response {
     pub kind: Kind,
     pub nonce: u64,
-    /// Digest of all that the client then holds of the kind.
+    /// Digest of all resources of this type that the client has after applying the response.
     pub version: u64,
     pub resources: Vec<Arc<Resource>>,
-    /// Only in delta.
+    /// Names of removed resources. Used only in the delta protocol.
     pub removed: Vec<Arc<str>>,
 }
 
-/// One stream.
+/// The protocol state of one xDS stream.
 pub struct Session {
     protocol: Protocol,
     clusters: Subscription,
@@ -59,10 +59,10 @@ pub struct Session {
     routes: Subscription,
     secrets: Subscription,
     last_nonce: u64,
-    /// Listeners and routes wait for the acknowledgement of clusters up to this nonce, and longer
-    /// only for clusters that are new, so that those that change all the time do not keep them away.
+    /// Listeners and routes wait until cluster responses up to this nonce are acknowledged. They wait longer only for
+    /// new clusters, so that constantly changing clusters cannot starve them.
     barrier: Option<u64>,
-    /// The client came with clusters from an earlier stream.
+    /// True if the client reported clusters that it has from an earlier stream.
     resumed: bool,
 }
 
@@ -81,8 +81,8 @@ impl Session {
         }
     }
 
-    /// Takes a request of the state-of-the-world protocol. One of a type that is not served is
-    /// passed over: the client then goes on without it.
+    /// Handles a state-of-the-world request. Requests for unsupported types are ignored, and the client continues
+    /// without them.
     pub fn on_request(
         &mut self,
         request: &discovery::DiscoveryRequest,
@@ -92,14 +92,14 @@ impl Session {
         };
         let subscription = self.of_mut(kind);
         if request.response_nonce.is_empty() {
-            // The client's first of this kind, or it has begun the kind anew.
+            // This is the client's first request for this type, or it has restarted its subscription.
             subscription.in_flight = None;
         } else {
             let nack = request.error_detail.as_ref().map(nack_message);
             if !subscription.on_ack(nonce(&request.response_nonce)?, nack)
                 && subscription.in_flight.is_some()
             {
-                // Written before the response in flight arrived; its answer will say it again.
+                // Stale nonce: the request predates the in-flight response, whose ACK will repeat the subscription.
                 return Ok(());
             }
         }
@@ -107,7 +107,7 @@ impl Session {
         subscription.check()
     }
 
-    /// Takes a request of the delta protocol.
+    /// Handles a delta request.
     pub fn on_delta(
         &mut self,
         request: &discovery::DeltaDiscoveryRequest,
@@ -136,8 +136,8 @@ impl Session {
         subscription.check()
     }
 
-    /// The next response that brings the client nearer to `view`; `None` when it has
-    /// everything or must answer first.
+    /// Returns the next response that moves the client towards `view`, or `None` if it is up to date or must
+    /// acknowledge an earlier response first.
     pub fn next(&mut self, view: &mut dyn View) -> Option<Response> {
         let mut held_back = false;
         for kind in Kind::ALL {
@@ -171,7 +171,7 @@ impl Session {
         let nonce = self.last_nonce + 1;
         let subscription = self.of_mut(kind);
         let should_send = if state_of_the_world && !kind.is_complete() {
-            // Absence cannot be said.
+            // For these types, the state-of-the-world protocol cannot express that a resource is absent.
             !change.changed.is_empty()
         } else {
             !change.is_empty() || subscription.response_due
@@ -190,8 +190,8 @@ impl Session {
         let version = subscription.digest();
         self.last_nonce = nonce;
         if kind == Kind::Cluster {
-            // A client that replaces a cluster waits for its endpoints, also where they are the
-            // same (Envoy's "warming").
+            // A client that replaces a cluster waits for its endpoints even if they are unchanged (Envoy's cluster
+            // warming).
             for name in change
                 .changed
                 .iter()
@@ -213,12 +213,12 @@ impl Session {
         })
     }
 
-    /// Whether listeners and routes might refer to clusters that the client has not taken in, or
-    /// whose endpoints it has asked for and not been sent. A client that takes in clusters asks
-    /// for their endpoints before it acknowledges.
+    /// Returns true if listeners and routes must wait, because they might refer to clusters that the client has not
+    /// acknowledged or whose requested endpoints have not been sent. A client subscribes to a cluster's endpoints
+    /// before it acknowledges the cluster.
     fn must_wait(&mut self, view: &mut dyn View) -> bool {
         if !self.clusters.wildcard {
-            // A client that names its clusters does so after it has read its routes.
+            // A client that subscribes to clusters by name does so only after it has received its routes.
             return false;
         }
         if let Some(sent) = self.clusters.in_flight {
@@ -226,7 +226,7 @@ impl Session {
             if sent.nonce <= barrier || sent.adds {
                 return true;
             }
-            // What has come since cannot be sent yet, and routes may lead there already.
+            // Clusters added since then cannot be sent yet, and routes may already point to them.
             let next = self.clusters.change(view, false);
             if self.clusters.adds(&next) {
                 return true;
@@ -235,7 +235,7 @@ impl Session {
         self.endpoints.in_flight.is_some() && self.endpoints.has_pending()
     }
 
-    /// How far the client has followed, for each kind that it asked for.
+    /// Returns the client's sync status for each type that it has subscribed to.
     pub fn status(&self) -> Vec<KindStatus> {
         let subscribed = Kind::ALL
             .into_iter()
@@ -293,7 +293,7 @@ impl Subscription {
     }
 }
 
-/// A version as it is written.
+/// Formats a digest as an xDS version string.
 pub fn version(digest: u64) -> String {
     format!("{digest:016x}")
 }

@@ -1,4 +1,4 @@
-//! Where configuration comes from.
+//! The traits through which the xDS server obtains configuration, and a static source for tests.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -12,21 +12,21 @@ use trireme_xds::pb::google::protobuf::Any;
 use trireme_xds::{Kind, pack, unpack};
 use twox_hash::XxHash64;
 
-/// One resource as it is sent.
+/// An encoded xDS resource.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Resource {
     pub name: Arc<str>,
     /// Digest of the content.
     pub version: u64,
-    /// Shared by all who are sent it.
+    /// The encoded message, shared by all streams that send it.
     pub body: Arc<Any>,
-    /// For a cluster whose endpoints are discovered: the name of their resource.
+    /// For an EDS cluster, the name of its endpoint resource.
     pub endpoints: Option<Arc<str>>,
 }
 
 impl Resource {
-    /// A packed message under its name. `body` should come from [`pack`], whose bytes are equal for
-    /// equal messages.
+    /// Creates a resource from a packed message. `body` should come from [`pack`], which encodes equal messages to
+    /// equal bytes.
     pub fn new(name: impl Into<Arc<str>>, body: Any) -> Resource {
         let name = name.into();
         let endpoints = discovered_endpoints(&name, &body);
@@ -56,41 +56,41 @@ fn discovered_endpoints(name: &Arc<str>, body: &Any) -> Option<Arc<str>> {
     })
 }
 
-/// Resources of one kind by name.
+/// Resources of one type, keyed by name.
 pub type Resources = BTreeMap<Arc<str>, Arc<Resource>>;
 
-/// What one workload should have at one moment.
+/// A snapshot of one workload's desired configuration.
 ///
-/// Clusters and listeners are known as a whole; routes, endpoints and secrets are looked up by the
-/// names that the client asks for.
+/// Clusters and listeners are available as complete sets. Routes, endpoints and secrets are looked up by the names that
+/// the client subscribes to.
 pub trait View {
-    /// All of a kind that is known as a whole, `None` for the others. Where nothing changed it is
-    /// the same `Arc` as before, which is how a stream knows that it need not compare.
+    /// Returns the complete set of clusters or listeners, or `None` for other types. If nothing changed, returns the
+    /// same `Arc` as before, so that a stream can skip the comparison.
     fn all(&mut self, kind: Kind) -> Option<Arc<Resources>>;
     fn get(&mut self, kind: Kind, name: &str) -> Option<Arc<Resource>>;
-    /// Of a kind that is looked up: rises with every change.
+    /// For a type that is looked up by name, returns a counter that increases with every change.
     fn generation(&self, kind: Kind) -> u64;
-    /// Of a kind that is looked up: names that may have changed after `generation`; `None` where
-    /// that is not known, so that all that is subscribed to must be compared.
+    /// For a type that is looked up by name, returns the names that may have changed since `generation`. Returns `None`
+    /// if that is unknown, in which case all subscribed names must be compared.
     fn changed_since(&self, kind: Kind, generation: u64) -> Option<Vec<Arc<str>>>;
 }
 
-/// Why a node gets nothing.
+/// The reason why a source cannot serve a node.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SourceError {
-    /// The node's id or metadata are not what this source can answer.
+    /// The node's ID or metadata is invalid.
     #[error("{0}")]
     Node(String),
-    /// For now: the source has not seen the cluster yet.
+    /// The source has not loaded the required objects yet. The client should retry.
     #[error("{0}")]
     NotReady(String),
 }
 
-/// Answers for each node that connects.
+/// Provides the configuration for each node that connects.
 pub trait Source: Send + Sync + 'static {
-    /// For a client whose identity is not known.
+    /// Returns the workload for a client whose identity is unknown.
     fn workload(&self, node: &Node) -> Result<Arc<dyn Workload>, SourceError>;
-    /// For the client that the transport has authenticated, and described in `extensions`.
+    /// Returns the workload for a client that the transport has authenticated and described in `extensions`.
     fn workload_for(
         &self,
         node: &Node,
@@ -102,30 +102,30 @@ pub trait Source: Send + Sync + 'static {
 
 /// The configuration of one connected node. Dropped when its stream ends.
 pub trait Workload: Send + Sync + 'static {
-    /// Marked as changed whenever [`Workload::with_view`] may show something else.
+    /// Returns a receiver that is notified whenever the view from [`Workload::with_view`] may have changed.
     fn changes(&self) -> watch::Receiver<u64>;
-    /// Shows what the workload should have now; nothing changes while it is shown. Called by the
-    /// stream when it can send, not for every change.
+    /// Calls a function with a consistent view of the workload's desired configuration. A stream calls this when it is
+    /// ready to send, not for every change.
     fn with_view(&self, visit: &mut dyn FnMut(&mut dyn View));
-    /// Of the certificate that it got over this stream.
+    /// Returns the lifetime of the certificate that was issued over this stream, if any.
     fn certificate_lifetime(&self) -> Option<std::time::Duration> {
         None
     }
-    /// Has it get a certificate for another key (PKCS #10, in PEM).
+    /// Requests a new certificate for a PEM-encoded PKCS #10 CSR.
     fn renew(&self, _request: &str) {}
 }
 
-/// Changes of one kind that are remembered by name. A stream that is further behind compares all
-/// that it is subscribed to: 4,096 names are 64 KB of pointers and a second of heavy churn.
+/// Maximum number of changed names retained per type. A stream that is further behind compares all of its
+/// subscriptions. 4,096 names are 64 KB of pointers and a second of heavy churn.
 const MAX_RETAINED_CHANGES: usize = 4096;
 
-/// Which names changed lately.
+/// A bounded log of recently changed resource names.
 #[derive(Clone, Debug, Default)]
 pub struct ChangeLog {
     generation: u64,
-    /// Generation and name of each change, the newest last.
+    /// The generation and resource name of each change, newest last.
     changes: VecDeque<(u64, Arc<str>)>,
-    /// The newest generation whose changes are not known by name.
+    /// The newest generation whose changed names are not retained.
     discarded: u64,
 }
 
@@ -140,7 +140,7 @@ impl ChangeLog {
         }
     }
 
-    /// Anything may have changed.
+    /// Records that any resource may have changed.
     pub fn record_all(&mut self) {
         self.generation += 1;
         self.discarded = self.generation;
@@ -151,7 +151,7 @@ impl ChangeLog {
         self.generation
     }
 
-    /// `None` where it is not known.
+    /// Returns the names changed since `generation`, or `None` if the log does not reach back that far.
     pub fn since(&self, generation: u64) -> Option<Vec<Arc<str>>> {
         if generation < self.discarded {
             return None;
@@ -162,7 +162,7 @@ impl ChangeLog {
     }
 }
 
-/// A source that gives every node what a test or a benchmark sets.
+/// A source for tests and benchmarks that serves the same fixed resources to every node.
 #[derive(Clone)]
 pub struct StaticSource {
     shared: Arc<StaticShared>,
@@ -177,7 +177,7 @@ struct StaticShared {
 struct Tables {
     clusters: Arc<Resources>,
     listeners: Arc<Resources>,
-    /// Of the kinds that are looked up.
+    /// Resources and change logs of the types that are looked up by name.
     by_name: BTreeMap<Kind, (Resources, ChangeLog)>,
 }
 
@@ -236,7 +236,7 @@ impl Default for StaticSource {
 }
 
 impl StaticSource {
-    /// Nothing of any kind.
+    /// Creates an empty source.
     pub fn new() -> StaticSource {
         StaticSource {
             shared: Arc::new(StaticShared {
@@ -246,7 +246,7 @@ impl StaticSource {
         }
     }
 
-    /// Replaces everything of the kinds that are named, at once; other kinds stay.
+    /// Atomically replaces all resources of the given types. Other types are unchanged.
     pub fn set(&self, resources: Vec<(Kind, Vec<Resource>)>) {
         let mut tables = self.lock();
         for (kind, resources) in resources {
@@ -273,7 +273,7 @@ impl StaticSource {
         self.announce();
     }
 
-    /// Puts one resource of a kind that is looked up (routes, endpoints, secrets) in, or takes it out.
+    /// Sets or removes one route configuration, endpoint resource or secret.
     pub fn set_one(&self, kind: Kind, name: &str, resource: Option<Resource>) {
         self.lock().set(kind, name, resource.map(Arc::new));
         self.announce();
@@ -286,7 +286,7 @@ impl StaticSource {
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, Tables> {
-        // Nothing panics while it is held.
+        // No code panics while holding the lock, so poisoning can be ignored.
         let locked = self.shared.tables.lock();
         locked.unwrap_or_else(PoisonError::into_inner)
     }

@@ -1,4 +1,4 @@
-//! What a client wants of one kind, what it has, and what that leaves to send.
+//! A stream's subscription to one resource type: what the client requested, what it has, and what remains to be sent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -8,38 +8,38 @@ use twox_hash::XxHash64;
 
 use crate::source::{Resource, Resources, View};
 
-/// Names that one client may subscribe to by name, of one kind. A proxy names each of its clusters
-/// once; 65,536 are far more than a mesh has services and bound a stream's state to some MB.
+/// Maximum number of names that a client may subscribe to per type. A proxy names each of its clusters once, so 65,536
+/// is far more than a mesh has services, and it bounds a stream's state to a few MB.
 pub(crate) const MAX_NAMES: usize = 65_536;
-/// Of a NACK's text that is kept: enough for the resource, the field and the reason.
+/// Maximum stored length of a NACK message, enough for the resource, the field and the reason.
 const MAX_NACK_BYTES: usize = 2048;
 
-/// A response that the client has yet to acknowledge or refuse.
+/// A response that the client has not yet ACKed or NACKed.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct InFlight {
     pub nonce: u64,
     digest: u64,
-    /// Something in it is new to the client.
+    /// True if the response contains a resource that is new to the client.
     pub adds: bool,
 }
 
-/// What a client holds under a name.
+/// The client's state for one resource name.
 #[derive(Clone, Debug)]
 enum Held {
-    /// This version; the resource itself where it was sent on this stream.
+    /// The client has this version. The resource itself is kept if it is a cluster that was sent on this stream.
     Present(u64, Option<Arc<Resource>>),
-    /// It was told that there is none.
+    /// The client has been notified that the resource does not exist.
     Absent,
 }
 
-/// What is to be sent of a kind.
+/// The pending changes for one resource type.
 #[derive(Debug, Default)]
 pub(crate) struct Change {
-    /// New or different, in the order of names.
+    /// New or modified resources, sorted by name.
     pub changed: Vec<Arc<Resource>>,
-    /// Gone, or asked for in vain.
+    /// Resources that were deleted, or that were requested but do not exist.
     pub removed: Vec<Arc<str>>,
-    /// A cluster, which is withdrawn only once nothing refers to it.
+    /// Deleted clusters, whose removal is deferred until nothing refers to them.
     pub withdrawn: Vec<Arc<str>>,
 }
 
@@ -49,43 +49,44 @@ impl Change {
     }
 }
 
-/// The newest thing compared, so that what is the same need not be compared again.
+/// The state of the view at the last comparison, used to skip unchanged resources.
 #[derive(Clone)]
 enum LastCompared {
     All(Arc<Resources>),
     Generation(u64),
 }
 
-/// One kind on one stream.
+/// One stream's subscription to one resource type.
 pub(crate) struct Subscription {
     kind: Kind,
     pub requested: bool,
     pub wildcard: bool,
-    /// Names were given once: from then on no names mean nothing, not everything.
+    /// True once the client has named any resource. From then on, an empty list means no resources instead of a
+    /// wildcard.
     named: bool,
     names: BTreeSet<Arc<str>>,
     held: BTreeMap<Arc<str>, Held>,
-    /// To be sent although the client may hold them: just asked for, or their cluster has changed.
+    /// Names to send even if the client already has them, because they were just requested or their cluster changed.
     due: BTreeSet<Arc<str>>,
-    /// To be answered even with nothing.
+    /// True if a response must be sent even if it is empty.
     pub response_due: bool,
     pub in_flight: Option<InFlight>,
-    /// Sum of the digests of what is held: the version of the whole.
+    /// The sum of the digests of the client's resources, used as the version of the whole set.
     digest: u64,
-    /// Names in the response in flight.
+    /// Names in the in-flight response.
     sent_names: Vec<Arc<str>>,
     acknowledged: Option<u64>,
-    /// Names in refused responses of which the client has not accepted anything since: of these it
-    /// has what it had before.
+    /// Names in NACKed responses that have not been accepted since. For these, the client still has its previous
+    /// version.
     rejected: BTreeSet<Arc<str>>,
-    /// The words of the newest refusal, while something is refused.
+    /// The message of the latest NACK, while any resource remains rejected.
     nack: Option<String>,
     last_compared: Option<LastCompared>,
-    /// The client's words changed what is wanted: compare everything again.
+    /// True if the subscription changed, so that all resources must be compared again.
     stale: bool,
-    /// Clusters wait to be withdrawn.
+    /// True if cluster removals have been deferred.
     has_deferred_removals: bool,
-    /// Resources that the client holds.
+    /// The number of resources that the client has.
     count: usize,
 }
 
@@ -113,13 +114,12 @@ impl Subscription {
         }
     }
 
-    /// A state-of-the-world request's names: the whole of what is wanted.
+    /// Replaces the subscription with the names from a state-of-the-world request.
     pub fn set_names(&mut self, names: &[String]) {
         let first = !self.requested;
         self.requested = true;
         let explicit = names.iter().any(|name| name == "*");
-        // Of the kinds that have a legacy wildcard: nothing named means everything, until
-        // something has been named.
+        // For types with a legacy wildcard, an empty list means all resources until the client has named one.
         let wildcard = explicit || names.is_empty() && !self.named && self.kind.is_complete();
         self.named |= !names.is_empty();
         let names: BTreeSet<Arc<str>> = names
@@ -135,11 +135,11 @@ impl Subscription {
         if self.stale {
             self.drop_unwanted();
         }
-        // A complete kind says by its answer what there is not.
+        // For clusters and listeners, the response is also how the client learns that a resource does not exist.
         self.response_due |= self.kind.is_complete() && (first || added);
     }
 
-    /// A delta request's changes of names; `initial` on the first request of the kind.
+    /// Applies the subscription changes of a delta request.
     pub fn change_names(&mut self, subscribe: &[String], unsubscribe: &[String]) {
         if !self.requested && subscribe.is_empty() && self.kind.is_complete() {
             self.wildcard = true;
@@ -154,7 +154,7 @@ impl Subscription {
             }
             self.named = true;
             let name: Arc<str> = name.as_str().into();
-            // Asking again is asking to be sent it again.
+            // Subscribing again requests that the resource be resent.
             self.due.insert(name.clone());
             self.names.insert(name);
         }
@@ -168,7 +168,7 @@ impl Subscription {
             self.names.remove(name.as_str());
             let held = self.untrack(name);
             if self.wildcard && held {
-                // Still wanted by the wildcard: it must be sent, or its absence be told.
+                // The wildcard still covers it, so the client must be sent the resource or its removal.
                 self.due.insert(name.as_str().into());
             } else {
                 self.due.remove(name.as_str());
@@ -176,13 +176,13 @@ impl Subscription {
         }
     }
 
-    /// What the client says that it has from before this stream (delta only).
+    /// Records the resource versions that the client has from an earlier stream (delta only).
     pub fn resume<'a>(&mut self, versions: impl IntoIterator<Item = (&'a String, &'a String)>) {
-        // In the order of the trees that they go into, each step stays near the last.
+        // Insert in sorted order for better locality in the B-trees.
         let mut versions: Vec<_> = versions.into_iter().collect();
         versions.sort_unstable_by_key(|(name, _)| *name);
         for (name, version) in versions {
-            // A version that is not ours never equals one of ours that is sent.
+            // A version in another format never matches one of this server's, so the resource is resent.
             let version = u64::from_str_radix(version, 16).unwrap_or(0);
             let name = self
                 .due
@@ -193,14 +193,14 @@ impl Subscription {
         self.stale = true;
     }
 
-    /// Sends this again even where the client holds it (its cluster has changed and waits for it).
+    /// Resends a resource even if the client has it, because its cluster changed and is warming.
     pub fn resend(&mut self, name: &Arc<str>) {
         if self.is_wanted(name) {
             self.due.insert(name.clone());
         }
     }
 
-    /// Takes an acknowledgement or refusal. `false` for a nonce that is not the last one.
+    /// Handles an ACK or NACK. Returns false if the nonce is not that of the in-flight response.
     pub fn on_ack(&mut self, nonce: u64, refused: Option<String>) -> bool {
         let Some(sent) = self.in_flight.filter(|sent| sent.nonce == nonce) else {
             return false;
@@ -217,7 +217,7 @@ impl Subscription {
                 self.rejected.extend(self.sent_names.drain(..));
             }
             None => {
-                // Other names that were refused before are still as they were.
+                // Other names that were NACKed earlier remain rejected.
                 for name in self.sent_names.drain(..) {
                     self.rejected.remove(&name);
                 }
@@ -230,7 +230,7 @@ impl Subscription {
         true
     }
 
-    /// What is to be sent, with clusters that are to go among `removed` if `withdraw`.
+    /// Computes the changes to send. Deleted clusters are included in `removed` only if `withdraw` is true.
     pub fn change(&self, view: &mut dyn View, withdraw: bool) -> Change {
         let mut change = Change::default();
         if !self.requested {
@@ -259,7 +259,8 @@ impl Subscription {
         change
     }
 
-    /// Adds the names under which the client holds something else than there is. Both are in order, so none is looked up.
+    /// Adds the names for which the client's version differs from the current one. Both maps are sorted, so they are
+    /// merged without lookups.
     fn differing<'a>(&'a self, all: &'a Resources, names: &mut BTreeSet<&'a Arc<str>>) {
         let mut held = self.held.iter().peekable();
         for (name, now) in all {
@@ -299,7 +300,7 @@ impl Subscription {
         }
         match (&self.last_compared, view.all(self.kind)) {
             (Some(LastCompared::All(seen)), Some(now)) if Arc::ptr_eq(seen, &now) => {
-                // What was put off is looked at again.
+                // Nothing changed, but deferred removals must be checked again.
                 if self.has_deferred_removals {
                     Candidates::All
                 } else {
@@ -319,8 +320,8 @@ impl Subscription {
         }
     }
 
-    /// All that is wanted and there, and what the client holds that is not withdrawn yet: a
-    /// state-of-the-world response of a complete kind.
+    /// Returns the content of a state-of-the-world response for clusters or listeners: all subscribed resources, plus
+    /// clusters whose removal is deferred.
     pub fn full_state(&self, view: &mut dyn View, change: &Change) -> Vec<Arc<Resource>> {
         let mut whole: BTreeMap<Arc<str>, Arc<Resource>> = BTreeMap::new();
         for name in &change.withdrawn {
@@ -343,18 +344,18 @@ impl Subscription {
         whole.into_values().collect()
     }
 
-    /// Whether something in `change` is new to the client.
+    /// Returns true if `change` contains a resource that is new to the client.
     pub fn adds(&self, change: &Change) -> bool {
         let held = |one: &Arc<Resource>| self.held.get(&one.name);
         let mut changed = change.changed.iter();
         changed.any(|one| !matches!(held(one), Some(Held::Present(..))))
     }
 
-    /// Notes that `change`, made from `view`, is sent under `nonce`.
+    /// Records that `change`, computed from `view`, is being sent with `nonce`.
     pub fn mark_sent(&mut self, nonce: u64, view: &mut dyn View, change: &Change) {
         let adds = self.adds(change);
         for resource in &change.changed {
-            // Only a cluster is ever needed again, while its withdrawal waits.
+            // Only clusters are kept, because they may be resent while their removal is deferred.
             let kept = (self.kind == Kind::Cluster).then(|| resource.clone());
             self.hold(resource.name.clone(), Held::Present(resource.version, kept));
         }
@@ -380,7 +381,7 @@ impl Subscription {
         });
     }
 
-    /// Notes that all of `view` was compared.
+    /// Records that all of `view` has been compared.
     pub fn mark_compared(&mut self, view: &mut dyn View, change: &Change) {
         if !self.requested {
             return;
@@ -393,7 +394,7 @@ impl Subscription {
         });
     }
 
-    /// In state of the world, what is asked for in vain is simply not answered.
+    /// Records missing resources without a response, because the state-of-the-world protocol cannot report them.
     pub fn mark_absent(&mut self, change: &Change) {
         for name in &change.removed {
             if self.names.contains(name) {
@@ -405,12 +406,12 @@ impl Subscription {
         }
     }
 
-    /// Something was asked for that the client does not hold yet.
+    /// Returns true if the client is waiting for a resource that it requested.
     pub fn has_pending(&self) -> bool {
         self.stale || !self.due.is_empty()
     }
 
-    /// The client has everything as sent, and accepted it.
+    /// Returns true if the client has accepted everything that was sent.
     pub fn is_settled(&self) -> bool {
         !self.requested || self.in_flight.is_none() && self.rejected().is_none()
     }
@@ -427,12 +428,12 @@ impl Subscription {
         self.acknowledged
     }
 
-    /// The words of a refusal that stands.
+    /// Returns the message of the outstanding NACK, if any.
     pub fn rejected(&self) -> Option<&str> {
         self.nack.as_deref()
     }
 
-    /// Resources that the client holds.
+    /// Returns the number of resources that the client has.
     pub fn count(&self) -> usize {
         self.count
     }
@@ -463,7 +464,7 @@ impl Subscription {
 
     fn hold(&mut self, name: Arc<str>, held: Held) {
         match held {
-            // What was refused and is sent again stands until the client accepts it.
+            // A rejected resource that is resent remains rejected until the client ACKs it.
             Held::Present(version, _) => {
                 self.digest = self.digest.wrapping_add(digest(&name, version));
                 self.count += 1;
@@ -475,14 +476,14 @@ impl Subscription {
         }
     }
 
-    /// Whether it was held.
+    /// Removes a name from the client's state. Returns true if it was tracked.
     fn untrack(&mut self, name: &str) -> bool {
         self.clear_rejection(name);
         let before = self.held.remove(name);
         before.inspect(|it| self.uncount(name, it)).is_some()
     }
 
-    /// What is no longer there is no longer refused.
+    /// Clears a name's rejection because the resource has been removed.
     fn clear_rejection(&mut self, name: &str) {
         if self.rejected.remove(name) && self.rejected.is_empty() {
             self.nack = None;
@@ -497,14 +498,14 @@ impl Subscription {
     }
 }
 
-/// What may differ from what the client holds, beside what is due.
+/// The names that may differ from the client's state, in addition to those that are due.
 enum Candidates {
     Names(BTreeSet<Arc<str>>),
     All,
 }
 
-/// A resource's part in the version of the whole, which is their sum: it does not depend on the
-/// order in which they were sent.
+/// Returns a resource's contribution to the version of the whole set. Contributions are summed, so the version does not
+/// depend on the order of sending.
 fn digest(name: &str, version: u64) -> u64 {
     XxHash64::oneshot(version, name.as_bytes())
 }

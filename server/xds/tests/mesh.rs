@@ -1,5 +1,5 @@
-//! The real source: whatever happens to the cluster's objects, both protocols bring a client to
-//! what a mesh that is made from the objects alone would give, and our own reader accepts it.
+//! Tests for [`MeshSource`]: after any sequence of object changes, both protocols bring a client to the configuration
+//! of a freshly built mesh, and the proxy's parser accepts it.
 
 #[allow(dead_code)]
 mod client;
@@ -39,7 +39,7 @@ fn key(object: &Value) -> (String, ObjectKey) {
     (text(&object["kind"]), key)
 }
 
-/// Objects of a service: itself and its endpoints.
+/// Returns a Service and its EndpointSlice.
 fn service(number: u8, addresses: u8) -> Vec<Value> {
     let name = format!("s{number}");
     let endpoints: Vec<Value> = (0..addresses)
@@ -99,7 +99,7 @@ fn destination_rule(of: u8, connections: u8) -> Value {
     })
 }
 
-/// The cluster's objects, and the source that was told of each change.
+/// The cluster's objects, and a source that receives each change to them.
 struct Objects {
     objects: BTreeMap<(String, ObjectKey), Value>,
     source: MeshSource,
@@ -132,7 +132,7 @@ impl Objects {
         }
     }
 
-    /// What a mesh that never saw anything else gives, of what the client follows.
+    /// Returns the versions that a freshly built mesh generates for the client's subscriptions.
     fn from_scratch(&self, kind_of: Kind, client: &Client) -> BTreeMap<String, u64> {
         let mut mesh = Mesh::new();
         for ((name, _), object) in &self.objects {
@@ -149,7 +149,7 @@ impl Objects {
     }
 }
 
-/// Names that a cluster or listener refers to, as our proxy reads it.
+/// Returns the names that a cluster or listener refers to, using the proxy's parser.
 fn refers(resource: &Resource) -> Vec<String> {
     match parse::resource(&resource.body).expect("the proxy should accept the generated resource") {
         parse::Parsed::Cluster(cluster) if cluster.kind == ClusterKind::Eds => {
@@ -276,7 +276,7 @@ fn endpoint_change_sends_only_that_service() {
         objects.put(object);
     }
     assert_eq!(drain(&mut client, &workload), 1);
-    // What is the same again is no change at all.
+    // Applying the same objects again sends nothing.
     for object in service(2, 3) {
         objects.put(object);
     }

@@ -1,5 +1,5 @@
-//! What a change costs where there are many services and many workloads. Prints figures; asserts
-//! only what does not depend on the machine: shapes, as ratios within one run.
+//! Measures the cost of a change with many services and workloads. Prints timings, but asserts only ratios within one
+//! run, which do not depend on the machine.
 
 #[allow(dead_code)]
 mod client;
@@ -135,7 +135,7 @@ fn members(source: &MeshSource, count: usize) -> Vec<Member> {
 }
 
 impl Member {
-    /// Kinds of what came.
+    /// ACKs all pending responses and returns their types.
     fn drain(&mut self) -> Vec<Kind> {
         let mut kinds = Vec::new();
         let client = &mut self.client;
@@ -151,7 +151,7 @@ fn median(mut times: Vec<Duration>) -> Duration {
     times[times.len() / 2]
 }
 
-/// From an endpoint's change to the workload's acknowledgement, without the network.
+/// Measures the time from an endpoint change to the workload's ACK, excluding the network.
 fn endpoint_change(services: usize) -> Duration {
     let source = cluster_of(services);
     let mut member = members(&source, 1).remove(0);
@@ -169,14 +169,14 @@ fn endpoint_change(services: usize) -> Duration {
 
 #[test]
 fn endpoint_change_cost_is_independent_of_service_count() {
-    // Other work on the machine can only add to it.
+    // Take the minimum, because other load on the machine can only add time.
     let least = |services| (0..3).map(|_| endpoint_change(services)).min().unwrap();
     let (few, many) = (least(100), least(2000));
     println!(
         "endpoint change for one unscoped workload: {few:?} at 100 services, {many:?} at 2,000 ({:.2}x)",
         many.as_secs_f64() / few.as_secs_f64()
     );
-    // Trees are twice as deep and caches colder; twenty times the services would be twenty times.
+    // Allow for deeper trees and colder caches. Linear growth would be twenty times slower.
     assert!(many < few * 6, "{few:?} at 100 services, {many:?} at 2,000");
 }
 

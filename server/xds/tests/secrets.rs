@@ -1,4 +1,4 @@
-//! A private key goes to the gateway pod that serves it, or to a client that may read its Secret.
+//! Tests that a private key is sent only to the gateway pod that serves it or to a client that may read its Secret.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,7 +17,7 @@ const SERVER_KEY: &str = "kubernetes://server";
 const CLIENT_KEY: &str = "kubernetes://client";
 const INGRESS_KEY: &str = "kubernetes-gateway://bank/ingress";
 
-/// In a request's extensions: whether the token is bound to a pod.
+/// Request extension that indicates whether the token is bound to a pod.
 #[derive(Clone)]
 struct Bound(bool);
 

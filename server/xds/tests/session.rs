@@ -1,4 +1,4 @@
-//! The protocol of a stream, without a network: both forms, answers, reconnections, order.
+//! Tests for the xDS session without a network: both protocol variants, ACKs and NACKs, reconnection and ordering.
 
 #[allow(dead_code)]
 mod client;
@@ -17,7 +17,7 @@ fn names(response: &Response) -> Vec<&str> {
     response.resources.iter().map(|one| &*one.name).collect()
 }
 
-/// A world with routes to these clusters, one route configuration each.
+/// Builds a world with one route configuration for each of these clusters.
 fn world(clusters: &[&str]) -> World {
     let mut world = World::default();
     for (index, cluster) in clusters.iter().enumerate() {
@@ -61,7 +61,7 @@ fn only_what_changed_is_sent() {
     world.set_route("r1", "c");
     let sent = client.drain(&mut world);
     let kinds: Vec<(Kind, Vec<&str>)> = sent.iter().map(|one| (one.kind, names(one))).collect();
-    // Nothing refers to b any more: the route first, then the cluster goes.
+    // Nothing refers to `b` any more. The route is updated first, and then the cluster is removed.
     assert_eq!(kinds, [(Kind::Route, vec!["r1"]), (Kind::Cluster, vec![])]);
     assert_eq!(sent[1].removed, ["b".into()]);
 }
@@ -79,7 +79,7 @@ fn sotw_sends_all_clusters_but_only_changed_endpoints() {
         (sent[0].kind, names(&sent[0])),
         (Kind::Cluster, vec!["a", "b"])
     );
-    // And the endpoints of the cluster that changed, which waits for them.
+    // The changed cluster's endpoints are resent too, because it waits for them while warming.
     assert_eq!(
         (sent[1].kind, names(&sent[1])),
         (Kind::Endpoint, vec!["a", "b"])
@@ -134,7 +134,7 @@ fn routes_wait_only_for_new_clusters() {
         );
         client.receive(&response, None);
     }
-    // While that is under way, the route is led to a new cluster.
+    // While that response is in flight, the route is pointed to a new cluster.
     world.set_route("r0", "b");
     client.receive(&first, None);
     let second = client
@@ -153,7 +153,7 @@ fn routes_wait_only_for_new_clusters() {
     let kinds: Vec<Kind> = client.drain(&mut world).iter().map(|it| it.kind).collect();
     assert_eq!(kinds, [Kind::Endpoint, Kind::Route, Kind::Cluster]);
 
-    // Under way, and another comes that cannot be sent yet.
+    // A new cluster appears while a cluster response is in flight, so it cannot be sent yet.
     world.set_cluster("b", 1);
     let third = client
         .next(&mut world)
@@ -175,7 +175,7 @@ fn routes_wait_only_for_new_clusters() {
     client.receive(&fourth, None);
     client.drain(&mut world);
 
-    // One that changes all the time keeps nothing away.
+    // A cluster that changes constantly does not starve routes.
     world.set_cluster("c", 1);
     let fifth = client
         .next(&mut world)
@@ -211,7 +211,7 @@ fn slow_client_has_one_response_in_flight_per_type() {
             world.set_endpoints("a", version);
             sent.extend(client.next(&mut world));
         }
-        // One of clusters, one of endpoints, however often they changed.
+        // One cluster response and one endpoint response, regardless of the number of changes.
         assert_eq!(sent.len(), 2, "{protocol:?}");
         for response in sent {
             client.receive(&response, None);
@@ -245,7 +245,7 @@ fn nack_is_recorded_and_not_resent() {
             status.version, before,
             "the active version should be the last one ACKed"
         );
-        // A cluster that only the refused routes do not need stays with the client.
+        // The client keeps a cluster that only the rejected routes would have stopped using.
         world.set_route_text("r0", "b", "bad too");
         world.set_endpoints("b", 1);
         for response in client.exchange(&mut world, |kind| (kind == Kind::Route).then_some("no")) {
@@ -269,13 +269,13 @@ fn nack_persists_while_other_routes_are_acked() {
         client.drain(&mut world);
         world.set_route_text("r0", "b", "bad");
         client.exchange(&mut world, |kind| (kind == Kind::Route).then_some("no"));
-        // The client still has r0 as it was, to a.
+        // The client still has the old `r0`, which points to `a`.
         world.set_route_text("r1", "b", "another text");
         client.drain(&mut world);
         assert_eq!(client.status(Kind::Route).state, KindState::Refused);
         assert_eq!(client.status(Kind::Route).error, "no");
         assert!(client.held(Kind::Cluster).contains_key("a"), "{protocol:?}");
-        // It is removed: what it needed goes too, and nothing is refused any more.
+        // Removing the route also removes its cluster and clears the NACK.
         world.remove_route("r0");
         client.drain(&mut world);
         assert_eq!(client.held(Kind::Cluster), world.expected(Kind::Cluster));
@@ -293,7 +293,7 @@ fn reconnect_sends_only_differences() {
     let again = client.drain(&mut world);
     let resources: usize = again.iter().map(|one| one.resources.len()).sum();
     assert_eq!(resources, 0, "{again:?}");
-    // While it was away: b's endpoints changed and a is gone.
+    // While the client is disconnected, the endpoints of `b` change and `a` is removed.
     world.set_endpoints("b", 2);
     world.set_route("r0", "b");
     client.reconnect();
@@ -328,7 +328,7 @@ fn missing_resource_is_reported_once() {
         .on_delta(&request(&[], &[], &sent.nonce.to_string()))
         .expect("valid");
     assert!(world.next(&mut session).is_none());
-    // Asking again is asking to be sent it again.
+    // Subscribing again requests that the resource be resent.
     session.on_delta(&request(&["a"], &[], "")).expect("valid");
     let sent = world.next(&mut session).expect("again");
     assert_eq!(names(&sent), ["a"]);
@@ -360,12 +360,12 @@ fn supports_explicit_and_legacy_wildcards() {
         },
         ..DiscoveryRequest::default()
     };
-    // No names at all: everything.
+    // An empty list is the legacy wildcard.
     let mut session = Session::new(Protocol::StateOfTheWorld);
     session.on_request(&request(&[], 0)).expect("valid");
     let sent = world.next(&mut session).expect("all");
     assert_eq!(names(&sent), ["a", "b"]);
-    // A name: that one. Then none: nothing, as something has been named before.
+    // Naming a resource ends the legacy wildcard, so a later empty list subscribes to nothing.
     session
         .on_request(&request(&["b"], sent.nonce))
         .expect("valid");
@@ -377,7 +377,7 @@ fn supports_explicit_and_legacy_wildcards() {
     assert!(world.next(&mut session).is_none());
     world.set_cluster("b", 7);
     assert!(world.next(&mut session).is_none());
-    // The star, also beside a name that is not there.
+    // An explicit `*` works together with a name that does not exist.
     session
         .on_request(&request(&["*", "absent"], sent.nonce))
         .expect("valid");
@@ -402,7 +402,7 @@ fn stale_nonces_are_ignored() {
         .expect("valid");
     world.set_endpoints("a", 2);
     let second = world.next(&mut session).expect("expected an update for a");
-    // Written before the second arrived: it must not count as its answer, nor end what was asked.
+    // A request with a stale nonce must neither ACK the second response nor change the subscription.
     session
         .on_request(&request(&[], &first.nonce.to_string()))
         .expect("valid");
@@ -465,7 +465,7 @@ fn unsupported_types_are_ignored() {
     assert!(world.next(&mut session).is_none());
 }
 
-/// What may happen in a random history.
+/// One step in a randomly generated history.
 #[derive(Clone, Debug)]
 enum Event {
     Route {
@@ -481,9 +481,9 @@ enum Event {
         cluster: u8,
         version: u8,
     },
-    /// This many responses are made and taken.
+    /// Generates and ACKs this many responses.
     Exchange(u8),
-    /// The next response is refused if it is of routes.
+    /// NACKs the next response if it contains routes.
     Nack,
     Reconnect,
 }
@@ -531,7 +531,7 @@ fn run_events(protocol: Protocol, events: &[Event]) -> (Client, World) {
             Event::Reconnect => client.reconnect(),
         }
     }
-    // What was refused is not sent again, so something else must come in its place.
+    // A NACKed version is not resent, so change every route to replace it.
     for route in 0..4 {
         world.touch_route(&format!("r{route}"));
     }
@@ -542,9 +542,8 @@ fn run_events(protocol: Protocol, events: &[Event]) -> (Client, World) {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
-    /// Both protocols, whatever was missed, refused or interrupted, end where a new client begins;
-    /// and on the way no route that the client has ever leads to a cluster that it does not have
-    /// (the client checks it after every response).
+    /// Regardless of missed updates, NACKs and reconnects, both protocols converge to the state of a new client. Along
+    /// the way, no route ever points to a cluster that the client lacks, which the client checks after every response.
     #[test]
     fn every_history_converges(events in prop::collection::vec(event(), 0..40)) {
         let (delta, world) = run_events(Protocol::Delta, &events);

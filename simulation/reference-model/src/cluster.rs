@@ -1,6 +1,6 @@
-//! A model of the cluster around the decisions: an API that keeps objects with Kubernetes' rules of
-//! precondition, deletion and generation; watches that lag; an executor that carries plans out; node
-//! agents that start and stop pods. One seed decides every choice.
+//! A model cluster around the real scheduler and controllers. It has an API server with Kubernetes' precondition,
+//! deletion and generation rules, lagging watches, an executor that applies plans, and node agents that start and stop
+//! pods. One seed determines every random choice.
 
 mod admission;
 mod agents;
@@ -33,12 +33,12 @@ pub type Id = (Kind, ObjectKey);
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum Rejection {
-    /// The model's own schema or validation refuses it, with these words.
+    /// The object failed schema checks or validation, with these messages.
     Invalid(Vec<String>),
     Conflict,
     NotFound,
     AlreadyExists,
-    /// Not as things are: whoever asks again at once is told the same.
+    /// The request is not allowed in the current state, so an immediate retry fails the same way.
     Forbidden(String),
 }
 
@@ -49,57 +49,58 @@ pub struct World {
     random: u64,
     controllers: Vec<Box<dyn Controller>>,
     pub view: View,
-    /// Changes the view has not seen, per kind in order.
+    /// Watch events that have not been delivered to the view yet, in order for each kind.
     pending: BTreeMap<Kind, VecDeque<(u64, Change)>>,
     queue: BTreeSet<(usize, ObjectKey)>,
-    /// Keys that wait until the view has seen a revision.
+    /// Work items that are blocked until the view has reached a revision.
     waiting: BTreeMap<(usize, ObjectKey), u64>,
     timers: BTreeMap<(usize, ObjectKey), Timestamp>,
     schedule_due: bool,
     schedule_at: Option<Timestamp>,
-    /// The scheduler waits until the view has seen this revision: what it wrote beside bindings, which it assumes.
+    /// The scheduler is blocked until the view has reached this revision, so that it sees its own writes. Bindings are
+    /// assumed in the view immediately.
     schedule_after: u64,
     pub events: Vec<(String, String)>,
     pub writes: u64,
     pub rejected: u64,
     pub binds: BTreeMap<String, u32>,
-    /// Node agents run pods on these nodes.
+    /// The nodes whose agents are running and connected.
     pub alive: BTreeSet<String>,
     pub pods_get_ready: bool,
-    /// Of a thousand deliveries so many are no event but the end of a watch, whose kind is listed anew: what
-    /// happened in between is never told one by one. And so many events come twice.
+    /// Per-mille rates of watch faults. A lost watch drops its pending events and relists the kind. A repeated event is
+    /// delivered twice.
     pub lost_per_mille: u64,
     pub repeated_per_mille: u64,
-    /// And so many tell several changes of an object as one.
+    /// Per-mille rate at which several changes to an object are coalesced into one event.
     pub merged_per_mille: u64,
-    /// After so many further writes the executor crashes and a new leader begins.
+    /// The executor crashes after this many more writes, and a new leader takes over.
     pub crash_after: Option<u64>,
-    /// It does so while the next writes are on their way: they arrive when another one leads.
+    /// If true, the executor crashes with writes in flight, which arrive after the new leader has taken over.
     pub late_writes: bool,
     late: Vec<Intent>,
     crash_pending: bool,
     pub crashes: u64,
-    /// Plans made, by controllers and the scheduler.
+    /// Number of plans computed by the controllers and the scheduler.
     pub decisions: u64,
-    /// Nothing is left to chance: everything is seen at once, and the first that is due comes next.
+    /// Disables randomness: watch events are delivered first, and work items run in order.
     pub deterministic: bool,
-    /// Objects go through the model's schema, defaults, strategy and validation on their way in.
+    /// If true, writes pass through the real schema checks, defaulting, strategy and validation.
     pub validates: bool,
-    /// So they do through the stages that go by other objects: see `admission`.
+    /// If true, writes also pass through the admission plugins that depend on other objects; see `admission`.
     pub admission_plugins: bool,
-    /// What really runs on nodes, where that is told apart from what the API says of it.
+    /// The actual state of the nodes, for tests that distinguish it from the state in the API.
     pub machines: Option<Machines>,
-    /// Writes of controllers, as scenarios tell them.
+    /// The controllers' writes, formatted as in scenario files.
     pub log: Vec<(&'static str, String)>,
-    /// How much each controller has written.
+    /// Number of writes by each controller.
     pub writes_by_controller: BTreeMap<&'static str, u64>,
-    /// Why the last plan was refused for good.
+    /// The reason if a write of the last plan was forbidden.
     forbidden: Option<String>,
-    /// When nodes gave a sign of life for the last time, while time goes from event to event.
+    /// Time of the last node heartbeat in discrete-event time.
     last_heartbeat: Timestamp,
-    /// What the view was told to be there.
+    /// The objects that the view currently contains.
     delivered: BTreeSet<Id>,
-    /// What each container of pods with this label `app` uses, by resource in thousandths.
+    /// Resource usage of each container, in milli-units, by the pod's `app` label and then by resource.
     pub usage: BTreeMap<String, BTreeMap<String, i64>>,
 }
 
@@ -169,7 +170,7 @@ impl World {
 
     // ---- watches and the executor
 
-    /// Shows the view one change of one kind, if any is left.
+    /// Delivers the next pending watch event of a kind to the view, if there is one.
     fn deliver(&mut self, kind: &Kind) {
         if self.lost_per_mille > 0 && self.random(1000) < self.lost_per_mille {
             self.relist(kind);
@@ -186,8 +187,8 @@ impl World {
         self.apply_to_view(kind, change);
     }
 
-    /// A watch has ended: what it had not delivered yet is lost, and everything is listed. As an informer does, it
-    /// tells first what is gone, then what is there in the order in which it changed.
+    /// Simulates a broken watch: drops the pending events and relists the kind. Like an informer, it delivers the
+    /// deletions first, and then the existing objects in the order of their last change.
     fn relist(&mut self, kind: &Kind) {
         let mut existing: Vec<(u64, ObjectKey, Value)> = self
             .objects
@@ -212,7 +213,7 @@ impl World {
         self.pending.insert(kind.clone(), changes);
     }
 
-    /// The first change that a watch would tell comes with all that has become of its object since, as informers merge them.
+    /// Coalesces the first pending event with all later events for the same object, as informers do.
     fn merge_first(&mut self, kind: &Kind) {
         let Some(changes) = self.pending.get_mut(kind) else {
             return;
@@ -232,7 +233,7 @@ impl World {
             }
             other
         });
-        // One that came and went was never there.
+        // An object that was created and deleted within the merged events is never delivered.
         let is_visible = match newest {
             Change::Upsert(_) => true,
             Change::Delete(_) => self.delivered.contains(&(kind.clone(), of)),
@@ -266,7 +267,7 @@ impl World {
         }
     }
 
-    /// The newest revision below which the view has seen everything.
+    /// Returns the latest revision up to which the view has received all events.
     fn view_revision(&self) -> u64 {
         let oldest = self.pending.values().filter_map(|changes| changes.front());
         oldest
@@ -275,8 +276,8 @@ impl World {
             .unwrap_or(self.revision)
     }
 
-    /// Carries out a plan, all of it or (a crash) only its first intents. Answers the revision the
-    /// view has to reach before the key may be looked at again.
+    /// Executes the first `limit` intents of a plan; a limit below the plan's length simulates a crash. Returns the
+    /// revision that the view must reach before the key may be reconciled again.
     fn execute_plan(&mut self, plan: &Plan, limit: usize) -> u64 {
         let mut failed_wave = None;
         let mut intents: Vec<&Intent> = plan.intents.iter().collect();
@@ -325,7 +326,7 @@ impl World {
         self.revision
     }
 
-    /// The object that an intent is about, as it is.
+    /// Returns the current state of the object that an intent patches or deletes.
     fn subject(&self, intent: &Intent) -> Option<&Value> {
         match &intent.action {
             Action::Patch {
@@ -344,8 +345,8 @@ impl World {
         }
     }
 
-    /// Whether it is no mistake that nothing came of it: somebody else has deleted the object or said the same of it, of which
-    /// the view was not told yet, or the API has counted a quota anew.
+    /// Returns true if a no-op write is legitimate: another client has already deleted the object or written the same
+    /// status and the view is stale, or the API has recalculated a quota's usage.
     fn is_superseded(&self, intent: &Intent) -> bool {
         match &intent.action {
             Action::Delete {
@@ -387,7 +388,7 @@ impl World {
         let seed = self.random(u64::MAX);
         let plan = self.controllers[index].reconcile(&self.view, &key, seed);
         self.decisions += 1;
-        // Made twice, unless it is one of the many that say that all is well.
+        // Reconcile twice to check determinism. Empty plans are skipped because they are very common.
         if !plan.is_empty() {
             let again = self.controllers[index].reconcile(&self.view, &key, seed);
             assert_eq!(
@@ -461,18 +462,18 @@ impl World {
             if let Some(key) = bound {
                 self.rejected += 1;
                 self.view.forget_assumed(&key);
-                // The next plan says when the pod may be tried again.
+                // The next plan determines when the pod is retried.
                 self.schedule_due = true;
             }
         }
         self.schedule_at = plan.requeue_after.map(|after| self.now + after);
-        // A plan that had to stop goes on at once.
+        // A plan that stopped early continues immediately.
         self.schedule_due |= plan
             .requeue_after
             .is_some_and(|after| after.as_millis() <= 1);
     }
 
-    /// The cluster gets a second family of addresses, by a leader that knows of it.
+    /// Converts the cluster to dual-stack by starting a new leader that is configured with the IPv6 CIDRs.
     pub fn add_ipv6(&mut self, cidrs: Ipv6) {
         self.controllers = controllers(&Configuration {
             ca_pem: "CA".to_owned(),
@@ -482,7 +483,7 @@ impl World {
         self.restart();
     }
 
-    /// A new leader: everything is listed again, nothing is remembered.
+    /// Simulates a leader change: all in-memory state is dropped and every kind is relisted.
     pub fn restart(&mut self) {
         self.view = View::new(self.now);
         self.delivered.clear();
@@ -509,7 +510,7 @@ impl World {
 
     // ---- running
 
-    /// One random step of whatever could happen next. Answers false when nothing is left to do now.
+    /// Performs one randomly chosen pending step. Returns false if there is nothing to do at the current time.
     pub fn step(&mut self) -> bool {
         if self.crash_pending || self.crash_after == Some(0) && !self.late_writes {
             self.crash_pending = false;
@@ -577,7 +578,7 @@ impl World {
         self.deliver_late_write()
     }
 
-    /// Stops in the middle of a plan: only its first intents are executed, then a new leader starts.
+    /// Simulates a crash in the middle of a plan: only its first intents are executed, and then a new leader starts.
     pub fn crash(&mut self) {
         let ready: Vec<(usize, ObjectKey)> = self
             .queue
@@ -595,7 +596,7 @@ impl World {
         self.restart();
     }
 
-    /// Until nothing moves any more; time does not pass.
+    /// Runs steps until the cluster is quiescent, without advancing time.
     pub fn settle(&mut self) {
         self.settle_with(|_| {});
     }
@@ -613,7 +614,7 @@ impl World {
         );
     }
 
-    /// Lets time pass, with heartbeats each second.
+    /// Advances time, with a node heartbeat every second.
     pub fn advance(&mut self, duration: SignedDuration) {
         let end = self.now + duration;
         while self.now < end {
@@ -624,7 +625,7 @@ impl World {
         }
     }
 
-    /// After convergence every key of every controller is looked at again: nothing may be written.
+    /// Asserts that a full resync after convergence writes nothing.
     pub fn assert_fixpoint(&mut self) {
         self.settle();
         let writes = self.writes;

@@ -1,15 +1,16 @@
-//! Models that say what is right: beside them, the state machine and the decisions are run.
+//! Reference models against which the state machine, the scheduler and the controllers are tested.
 //!
-//! - [`store`]: the state machine as it would be if nothing cost anything, every revision kept whole
-//! - [`cluster`]: an API with Kubernetes' rules, watches that lag, lose and repeat, an executor that may crash after
-//!   any write, node agents; around the real scheduler and controllers
-//! - [`scenario`]: what a controller writes, as text beside it
+//! - [`store`]: a naive state machine that keeps a full copy of every revision.
+//! - [`cluster`]: a model cluster around the real scheduler and controllers. It has an API with Kubernetes' rules,
+//!   watches that lag, drop and repeat events, an executor that can crash after any write, and node agents.
+//! - [`scenario`]: golden text files with a controller's expected writes.
 //!
-//! In: commands or a seed. Out: what should have been answered, or a cluster to look at after each step, and
-//! [`cluster::invariants`]. Shared by the tests of `server/state` and `server/controllers` and by the simulator.
+//! The input is a list of commands or a seed. The output is the expected replies, or a cluster to inspect after each
+//! step with [`cluster::invariants`]. The crate is shared by the tests of `server/state` and `server/controllers` and
+//! by the simulator.
 //!
-//! Pure: no clock, no random source but the seed. A broken promise of the decisions panics, as an assertion does:
-//! nothing of the product depends on this crate.
+//! The models are pure: they use no clock and no randomness other than the seed. They panic like an assertion when a
+//! controller violates its contract. No product code depends on this crate.
 
 #![forbid(unsafe_code)]
 

@@ -1,6 +1,6 @@
-//! Scenarios of a controller as text: what a user does, and what the controller then writes.
+//! Text-based controller scenarios: each step is a user action followed by the controller's expected writes.
 //!
-//! A file lies beside its controller and reads like this; blank lines part the steps:
+//! A scenario file is stored next to its controller. Blank lines separate the steps:
 //!
 //! ```text
 //! controller replication-controller
@@ -16,11 +16,11 @@
 //! status ReplicationController default/web {"replicas":2}
 //! ```
 //!
-//! `ipv6 RANGES` gives the cluster its second family of addresses; `status KIND NAME` is a change of the object's status.
+//! `ipv6 CIDRS` converts the cluster to dual-stack, and `status KIND NAME` patches an object's status.
 //!
-//! Objects go through the model's real schema, defaults, strategy and validation, those of users and those of
-//! controllers; a refusal is part of the answer. [`run`] answers the text as it came out, [`crashes`] runs it again with a
-//! new leader after every single write and says where the cluster ended otherwise than without.
+//! Objects from both users and controllers pass through the real schema checks, defaulting, strategy and validation,
+//! and a rejection appears in the output. [`run`] returns the text with the actual results. [`crashes`] reruns it with
+//! a leader change after each write, and reports any run that ends in a different state.
 
 use std::collections::BTreeMap;
 
@@ -34,7 +34,7 @@ use trireme_model::{meta, schema};
 
 use crate::cluster::{Rejection, World, merge};
 
-/// What stands between a step and what comes of it.
+/// Separator between a step and its expected output.
 const SEPARATOR: &str = "----";
 
 /// The reason that a scenario fails.
@@ -53,7 +53,7 @@ pub enum ScenarioError {
     },
 }
 
-/// The text again, with what came of each step in the place of what was expected.
+/// Runs a scenario and returns its text with the expected output of each step replaced by the actual output.
 pub fn run(text: &str) -> Result<String, ScenarioError> {
     let mut scenario = Scenario::default();
     let mut blocks = Vec::new();
@@ -68,7 +68,8 @@ pub fn run(text: &str) -> Result<String, ScenarioError> {
     Ok(blocks.join("\n\n") + "\n")
 }
 
-/// Runs the text with a new leader after the first write, after the second, and so on. Answers how many there were.
+/// Runs a scenario once per write, with a leader change after that write, and checks that the final state is the same.
+/// Returns the number of writes.
 pub fn crashes(text: &str) -> Result<u64, ScenarioError> {
     let end = |crash_after: Option<u64>| {
         let mut scenario = Scenario::default();
@@ -96,7 +97,7 @@ pub fn crashes(text: &str) -> Result<u64, ScenarioError> {
 
 struct Scenario {
     world: World,
-    /// Whose writes are shown.
+    /// The controller whose writes appear in the output.
     controller: String,
 }
 
@@ -115,7 +116,7 @@ impl Default for Scenario {
 }
 
 impl Scenario {
-    /// Takes one step; `None` for one that only sets up.
+    /// Runs one step and returns its output, or `None` for a setup step.
     fn run_step(&mut self, step: &str) -> Result<Option<String>, String> {
         let mut lines = step.lines().filter(|line| !line.starts_with('#'));
         let mut outcome = None;
@@ -212,7 +213,7 @@ impl Scenario {
             }
             self.world.settle();
             outcome = Some(self.drain_writes());
-            // What is left of the lines was the body.
+            // The remaining lines were the step's body.
             break;
         }
         Ok(outcome)
@@ -226,7 +227,7 @@ impl Scenario {
             .ok_or_else(|| format!("{} {name} not found", kind.kind()))
     }
 
-    /// The controller's writes since the step began, those alike counted together.
+    /// Returns the controller's writes since the step began. Consecutive identical writes are collapsed with a count.
     fn drain_writes(&mut self) -> String {
         let mut lines: Vec<(String, usize)> = Vec::new();
         for (controller, write) in std::mem::take(&mut self.world.log) {
@@ -254,7 +255,7 @@ fn kind(api_version: &str, name: &str) -> Result<Kind, String> {
     found.ok_or_else(|| format!("unknown kind {name:?} in {api_version:?}"))
 }
 
-/// A kind by what follows `get` in kubectl: `deployments.apps`.
+/// Looks up a kind by its resource name as used with `kubectl get`, such as `deployments.apps`.
 fn kind_by_resource(resource: &str) -> Result<Kind, String> {
     let kinds = Kinds::built_in();
     let mut all = kinds.all().iter();
@@ -262,7 +263,7 @@ fn kind_by_resource(resource: &str) -> Result<Kind, String> {
     found.ok_or_else(|| format!("unknown resource {resource:?}"))
 }
 
-/// A name without the part that was drawn.
+/// Returns an object's name, with the random suffix of a generated name replaced by `*`.
 fn stable_name(object: &Value) -> String {
     match meta::generate_name(object) {
         "" => meta::name(object).to_owned(),
@@ -270,7 +271,7 @@ fn stable_name(object: &Value) -> String {
     }
 }
 
-/// A write as a scenario tells it; `known` is the object before.
+/// Formats a write for the scenario output. `current` is the object before the write.
 pub(crate) fn describe(intent: &Intent, current: Option<&Value>) -> Option<String> {
     let qualified_name = |namespace: &str, name: &str| match namespace {
         "" => name.to_owned(),
@@ -348,12 +349,12 @@ fn without_times(value: &mut Value) {
     }
 }
 
-/// What is there, whatever it was called and whenever it was made.
+/// Summarizes the objects in the cluster, ignoring generated names and timestamps.
 fn summary(world: &World) -> String {
     let mut counts_by_object: BTreeMap<String, usize> = BTreeMap::new();
     for ((kind, _), object) in &world.objects {
         let mut object = object.clone();
-        // Volumes are called after the uids of their claims, which count all writes.
+        // Volume names contain the UID of their claim, which depends on the total number of writes.
         let name = stable_name(&object);
         let name = name.split("uid-").next().unwrap_or_default();
         let line = format!("{} {name}", kind.kind());

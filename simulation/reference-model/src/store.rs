@@ -1,4 +1,4 @@
-//! The state machine as it would be if nothing cost anything.
+//! A naive reference model of the state machine, with no regard for efficiency.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use trireme_state::{
 /// key → (value, create revision, mod revision, version)
 type State = BTreeMap<Bytes, (Bytes, Revision, Revision, u64)>;
 
-/// Every revision, whole.
+/// A store that keeps a full copy of the state at every revision.
 pub struct Naive {
     revisions: Vec<State>,
     compacted: Revision,
@@ -48,7 +48,7 @@ impl Naive {
                     self.compacted = self.compacted.max(*revision);
                 }
             }
-            // Levels are no part of what is stored.
+            // The model does not track the cluster version.
             Command::FinalizeVersion { .. } | Command::Future => {}
             Command::Txn(txn) => {
                 let holds = txn.compare.iter().all(|compare| match compare {
@@ -79,8 +79,8 @@ impl Naive {
         }
     }
 
-    /// Compares all that can be asked of a store with what is known here, for keys from `start` to `end`; an
-    /// error says what differs.
+    /// Compares every kind of read on a store with this model, for the keys from `start` to `end`. The error describes
+    /// the difference.
     pub fn compare(&self, view: &MemoryView, start: &[u8], end: &[u8]) -> Result<(), Mismatch> {
         self.compare_revisions(view, start, end).map_err(Mismatch)
     }
@@ -132,7 +132,7 @@ impl Naive {
             check_equal("the length of a page", &page.kvs.len(), &state.len().min(2))?;
             check_equal("`more` of a page", &page.more, &(rest > 0))?;
             check_equal("`remaining` of a page", &page.remaining, &(rest as u64))?;
-            // Nothing is longer than that, and the first key is taken whatever its length.
+            // `usize::MAX` fits all keys, and the first key is always returned regardless of its size.
             for (limit_bytes, wanted) in [(usize::MAX, state.len()), (1, state.len().min(1))] {
                 let page = RangeRequest {
                     limit_bytes,
@@ -157,7 +157,7 @@ impl Naive {
             .try_for_each(|after| self.replay(view, start, end, after))
     }
 
-    /// The events after a readable revision lead to the newest state.
+    /// Checks that replaying the events after a readable revision produces the latest state.
     fn replay(
         &self,
         view: &MemoryView,

@@ -1,4 +1,4 @@
-//! A checkpoint: two columns as they were at one moment, sent in several files.
+//! Simulated checkpoints: a point-in-time copy of the meta and state columns, sent as several files.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -10,10 +10,10 @@ use trireme_raft::engine::{Checkpoint, IncomingCheckpoint};
 
 use super::{Disk, KeyValueMap};
 
-/// A checkpoint's file.
+/// Size of each file of a checkpoint.
 const PART_BYTES: usize = 8 << 10;
 
-/// A checkpoint.
+/// The contents of a checkpoint.
 #[derive(Clone)]
 pub struct SimulatedCheckpoint {
     pub meta: KeyValueMap,
@@ -50,7 +50,7 @@ fn read_file(mut bytes: &[u8]) -> io::Result<KeyValueMap> {
 }
 
 impl SimulatedCheckpoint {
-    /// In several files, so that it takes several messages to send.
+    /// Creates a checkpoint, split into several files so that sending it takes several messages.
     pub fn new(meta: KeyValueMap, state: KeyValueMap) -> SimulatedCheckpoint {
         let bytes = Bytes::from(write_file(&state));
         let parts = bytes.len().div_ceil(PART_BYTES);
@@ -110,7 +110,7 @@ impl CheckpointReceiver {
 impl Drop for CheckpointReceiver {
     fn drop(&mut self) {
         let mut inner = self.disk.inner();
-        // None is counted any more after a crash.
+        // A crash has already reset the counter.
         inner.receiving = inner.receiving.saturating_sub(1);
     }
 }

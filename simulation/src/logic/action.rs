@@ -1,4 +1,4 @@
-//! What users and machines do to a cluster.
+//! User actions and node faults that a workload applies to the model cluster.
 
 use serde_json::{Value, json};
 use trireme_controllers::ObjectKey;
@@ -6,29 +6,29 @@ use trireme_model::kinds::{self, Kind, Kinds};
 use trireme_model::meta;
 use trireme_reference_model::cluster::{Rejection, World};
 
-/// Names of objects are those of the namespace `default`, or `NAMESPACE/NAME`.
+/// One step of a workload. An object is named as `NAMESPACE/NAME`, or as `NAME` in the namespace `default`.
 #[derive(Clone, Debug)]
 pub enum UserAction {
     Create(Value),
-    /// By a merge patch.
+    /// Updates an object with a merge patch.
     Patch(&'static Kind, &'static str, Value),
     Delete(&'static Kind, &'static str),
-    /// No new pods for a node, and those that it has go as their budgets let them.
+    /// Cordons a node and evicts its pods as their disruption budgets allow.
     Drain(&'static str),
     Partition(&'static str),
     PowerOff(&'static str),
-    /// Takes a node that has no power out of the cluster.
+    /// Deletes the Node object of a powered-off node.
     RemoveNode(&'static str),
     Reconnect(&'static str),
-    /// What each pod of an application uses of its processor from now on, in thousandths.
+    /// Sets the CPU usage of each pod of an application, in millicores.
     SetCpuUsage(&'static str, i64),
-    /// Allows a certificate.
+    /// Approves a CertificateSigningRequest.
     Approve(&'static str),
-    /// Makes every volume free whose claim is gone.
+    /// Makes every Released PersistentVolume available again by clearing its `claimRef`.
     RecycleVolumes,
 }
 
-/// What a node has, unless a workload says otherwise.
+/// Default number of CPUs of a node.
 pub const CORES: &str = "8";
 const MEMORY: &str = "16Gi";
 
@@ -38,7 +38,7 @@ pub fn add_node(world: &mut World, name: &str, cores: &str) {
         .get(kinds::NODE, "", name)
         .cloned()
         .unwrap_or_default();
-    // Its number is its address.
+    // The node's IP address is derived from its number.
     let number = name.trim_start_matches(|it: char| !it.is_ascii_digit());
     let address = format!("192.0.2.{number}");
     node["status"]["addresses"] = json!([{"type": "InternalIP", "address": address}]);
@@ -56,10 +56,10 @@ fn key(kind: &Kind, name: &str) -> ObjectKey {
 }
 
 impl UserAction {
-    /// Whether it is done: what was refused as things are, a user tries again.
+    /// Performs the action. Returns false if it was rejected in the current state and should be retried.
     ///
     /// # Errors
-    /// When it can never be done.
+    /// Fails if the action can never succeed.
     pub fn perform(&self, world: &mut World) -> Result<bool, String> {
         let done = match self {
             UserAction::Create(object) => {

@@ -1,4 +1,4 @@
-//! DaemonSets: rolled out within their bounds, and on nodes that come, go and are tainted.
+//! DaemonSet workloads: rolling updates within their bounds, and nodes that are added, removed and tainted.
 
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
@@ -23,7 +23,7 @@ fn change(number: u64) -> UserAction {
     UserAction::Patch(kinds::DAEMON_SET, SET, json!({"spec": spec}))
 }
 
-/// Every node has one pod of this image that is ready, and nothing else is there.
+/// Checks that every node has exactly one ready pod with this image, and that there are no other pods.
 fn covers(world: &World, number: u64) -> Result<String, String> {
     let nodes = observe::pods_per_node(world, SET);
     let is_covered = nodes.values().all(|it| it.pods == 1 && it.ready == 1);
@@ -81,7 +81,7 @@ fn bounds(random: &mut ChaCha8Rng) -> Bounds {
     }
 }
 
-/// Templates change before the last one is everywhere.
+/// Returns a workload that changes the template again before the previous rollout has finished.
 pub fn rolled_out(random: &mut ChaCha8Rng) -> Workload {
     let bounds = bounds(random);
     let mut workload = workload("DaemonSet rolling update", bounds);
@@ -93,7 +93,7 @@ pub fn rolled_out(random: &mut ChaCha8Rng) -> Workload {
         workload.actions.push((change(newest), Pause::steps(steps)));
     }
     workload.invariant = invariant(move |world| {
-        // Nothing is asked of one that is being taken away.
+        // The bounds do not apply while the DaemonSet is being deleted.
         if world.get(kinds::DAEMON_SET, "default", SET).is_none() {
             return Ok(());
         }
@@ -104,7 +104,8 @@ pub fn rolled_out(random: &mut ChaCha8Rng) -> Workload {
     workload
 }
 
-/// A node loses its power and is taken out, another one is tainted for a while, a new one comes.
+/// Returns a workload in which one node is powered off and removed, another is tainted temporarily, and a new one is
+/// added.
 pub fn on_changing_nodes(random: &mut ChaCha8Rng) -> Workload {
     let mut workload = workload("DaemonSet on changing nodes", bounds(random));
     workload.controllers = &[

@@ -1,4 +1,5 @@
-//! Deployments whose pods others decide about, too: evictions and budgets, priorities, quotas, autoscalers.
+//! Deployment workloads that interact with other features: eviction and PodDisruptionBudgets, preemption, ResourceQuota
+//! and the HorizontalPodAutoscaler.
 
 use std::collections::BTreeMap;
 
@@ -75,7 +76,7 @@ fn all_ready(app: &'static str, wanted: i64) -> Box<dyn Fn(&World) -> Result<Str
     })
 }
 
-/// Nodes are emptied one after the other, as fast as the budget lets their pods go.
+/// Returns a workload that drains the nodes one after the other, as fast as the disruption budget allows.
 pub fn drained(random: &mut ChaCha8Rng) -> Workload {
     let replicas = random.random_range(3..=5);
     let max_unavailable = random.random_range(1..=2);
@@ -114,7 +115,7 @@ pub fn drained(random: &mut ChaCha8Rng) -> Workload {
     workload
 }
 
-/// Pods that matter more get their room from those without a budget.
+/// Returns a workload in which high-priority pods preempt the pods that have no disruption budget.
 pub fn preempted(random: &mut ChaCha8Rng) -> Workload {
     let objects = vec![
         deployment("guarded", 2, "1"),
@@ -160,7 +161,7 @@ pub fn preempted(random: &mut ChaCha8Rng) -> Workload {
     workload
 }
 
-/// A namespace has less than its Deployment asks for, and gets more later.
+/// Returns a workload whose ResourceQuota is too small for its Deployment, and is increased later.
 pub fn limited(random: &mut ChaCha8Rng) -> Workload {
     let few: u32 = random.random_range(1..=4);
     let quota = json!({
@@ -176,7 +177,7 @@ pub fn limited(random: &mut ChaCha8Rng) -> Workload {
             UserAction::Create(deployment("web", 5, "100m")),
             Pause::steps(random.random_range(0..=80)),
         ),
-        // One that goes makes room for another one, and for no more.
+        // Each evicted pod frees quota for exactly one replacement.
         (UserAction::Drain("n1"), Pause::seconds(50)),
         (
             UserAction::Patch(kinds::NODE, "n1", json!({"spec": {"unschedulable": null}})),
@@ -212,7 +213,7 @@ pub fn limited(random: &mut ChaCha8Rng) -> Workload {
     workload
 }
 
-/// Pods have twice as much to do as they should, then next to nothing.
+/// Returns a workload whose CPU usage is first twice the autoscaler's target, and then almost zero.
 pub fn autoscaled(random: &mut ChaCha8Rng) -> Workload {
     let (min_replicas, max_replicas) = (2, random.random_range(5..=8));
     let autoscaler = json!({
@@ -231,9 +232,9 @@ pub fn autoscaled(random: &mut ChaCha8Rng) -> Workload {
     workload.controllers = &["horizontal-pod-autoscaler", "deployment-controller"];
     workload.actions = vec![
         (UserAction::SetCpuUsage("web", 100), Pause::seconds(120)),
-        // Twice the time after which pods may go: a new leader counts anew.
+        // Wait for twice the scale-down stabilization window, because a new leader restarts the window.
         (UserAction::SetCpuUsage("web", 10), Pause::seconds(640)),
-        // As much as they should have.
+        // Usage equals the target.
         (UserAction::SetCpuUsage("web", 50), Pause::seconds(0)),
     ];
     let (mut before, mut highest) = (min_replicas, min_replicas);
@@ -246,7 +247,7 @@ pub fn autoscaled(random: &mut ChaCha8Rng) -> Workload {
             autoscaling::step(before, now, min_replicas, max_replicas).map_err(|it| it.to_string());
         before = now;
         highest = highest.max(now);
-        // They go only once there were as many as may be.
+        // Scaling down may start only after the Deployment has reached `maxReplicas`.
         match now < highest && highest < max_replicas {
             true => Err(format!(
                 "scaled down after reaching only {highest} of {max_replicas} replicas"

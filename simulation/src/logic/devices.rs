@@ -1,5 +1,5 @@
-//! More pods than there are devices: each wants a card of its own and a share of a link, two have one claim together, and a
-//! link breaks.
+//! Dynamic Resource Allocation (DRA) workload with more pods than devices. Each claim requests an exclusive card and a
+//! share of a link, two pods share one claim, and one link becomes tainted.
 
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
@@ -13,7 +13,7 @@ use super::drive::{Pause, Workload, invariant};
 use super::observe;
 
 const APP: &str = "train";
-/// Shares of a node's link: fewer than it has cards.
+/// Number of shares of a node's link. It is lower than the number of cards.
 const LANES: u64 = 2;
 
 fn object(kind: &str, name: &str, spec: Value) -> Value {

@@ -1,4 +1,5 @@
-//! A disk that a driver attaches to one node at a time: pods on two nodes want it, and one of the nodes is lost for a while.
+//! CSI attachment workload: pods on two nodes compete for a ReadWriteOnce volume, and one of the nodes is temporarily
+//! partitioned.
 
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
@@ -25,7 +26,7 @@ fn pod(name: &str, node: &str) -> Value {
     })
 }
 
-/// The nodes that it is attached to, or is to be.
+/// Returns the nodes for which the volume has a VolumeAttachment.
 fn nodes(world: &World) -> Vec<String> {
     let attachments = world.all(kinds::VOLUME_ATTACHMENT).into_iter();
     let nodes = attachments.filter_map(|it| it["spec"]["nodeName"].as_str());
@@ -65,7 +66,7 @@ pub fn attached(random: &mut ChaCha8Rng) -> Workload {
             (UserAction::Delete(kinds::POD, "second"), steps(random)),
         ],
         convergence_s: 60,
-        // The driver would refuse to attach it twice, which a dead leader may ask for.
+        // A late write from a crashed leader could request a second attachment, which a real driver would reject.
         late_writes: false,
         invariant: invariant(|world| {
             let users = world.running().filter(|it| !it.disks.is_empty());

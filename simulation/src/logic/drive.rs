@@ -1,5 +1,6 @@
-//! A workload under every misfortune: the same deeds with a leader that dies after one write after the other, watches that
-//! lag, lose, merge and repeat, and writes that arrive late. Whatever happens, the end is the same, and then nobody writes.
+//! Runs a workload under fault injection. The same actions are repeated with a leader crash after different writes,
+//! with watches that lag, drop, coalesce and repeat events, and with late writes. Every run must reach the same final
+//! state, and then write nothing.
 
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
@@ -11,40 +12,40 @@ use trireme_reference_model::cluster::{Machines, Task, World};
 use super::Results;
 use super::action::{UserAction, add_node};
 
-/// Runs of a workload with a crash in each: their number decides how long a seed takes. After which writes it comes is another
-/// matter with each seed, so that many seeds meet all.
+/// Number of crash runs per workload, which determines how long a seed takes. Each seed chooses different crash points,
+/// so many seeds together cover all of them.
 const CRASHES: u64 = 10;
-/// How often users try again what was refused.
+/// Interval at which rejected user actions are retried.
 const RETRY_S: i64 = 10;
-/// After the end nobody may write for so long: longer than any timer of a cluster that is well.
+/// Time after convergence during which nothing may be written. It is longer than any timer in a healthy cluster.
 const QUIET_S: i64 = 90;
-/// Until everything is taken away: longer than anybody waits before trying again.
+/// Time allowed for cleanup. It is longer than any retry backoff.
 const CLEANUP_S: i64 = 60;
 
-/// Where users, nodes and the cluster keep their objects.
+/// The namespaces for the objects of users, nodes and the cluster itself.
 const NAMESPACES: [&str; 4] = ["default", "kube-node-lease", "kube-public", "kube-system"];
 
-/// Looks at a moment and remembers what it has to; says what does not hold.
+/// A stateful invariant check. It is called after every change, and returns a description of any violation.
 pub type Invariant = Box<dyn FnMut(&World) -> Result<(), String>>;
 
-/// The same witness for each run: what it remembers begins anew.
+/// Returns a factory that gives each run a fresh copy of the invariant check and its state.
 pub fn invariant(
     check: impl FnMut(&World) -> Result<(), String> + Clone + 'static,
 ) -> Box<dyn Fn() -> Invariant> {
     Box::new(move || -> Invariant { Box::new(check.clone()) })
 }
 
-/// How long nobody does anything else after a deed.
+/// How long to wait after an action before performing the next one.
 #[derive(Clone, Copy, Debug)]
 pub struct Pause {
-    /// Steps of controllers, watches and nodes.
+    /// Number of steps of controllers, watches and nodes.
     pub steps: u64,
-    /// With time to settle, and more.
+    /// Simulated seconds. The cluster settles before time advances.
     pub seconds: i64,
 }
 
 impl Pause {
-    /// No time passes, and nothing settles.
+    /// Returns a pause of a number of steps, during which time does not advance and the cluster need not settle.
     pub fn steps(steps: u64) -> Pause {
         Pause { steps, seconds: 0 }
     }
@@ -56,28 +57,29 @@ impl Pause {
 
 pub struct Workload {
     pub name: &'static str,
-    /// Controllers that write something in every run of it.
+    /// The controllers that must write something in every run of this workload.
     pub controllers: &'static [&'static str],
     pub nodes: u64,
     pub cores: &'static str,
-    /// What the pods of some applications do.
+    /// The tasks of applications whose pods run to completion.
     pub tasks: Vec<(&'static str, Task)>,
-    /// What is there before anything goes wrong.
+    /// The objects that are created before any crash is injected.
     pub objects: Vec<Value>,
     pub actions: Vec<(UserAction, Pause)>,
-    /// Until all that follows from the deeds has happened.
+    /// Time allowed for the cluster to converge after the last action.
     pub convergence_s: i64,
-    /// Whether what a dead leader had sent may arrive late: then more may be away for a moment than any leader wanted.
+    /// If true, writes of a crashed leader may arrive late. More pods may then be briefly unavailable than any one
+    /// leader intended.
     pub late_writes: bool,
     pub invariant: Box<dyn Fn() -> Invariant>,
-    /// What there is in the end; or what is not as it has to be.
+    /// Returns a description of the final state, or an error if it is not the expected one.
     pub final_state: Box<dyn Fn(&World) -> Result<String, String>>,
-    /// Takes everything away again, and nothing of these kinds is left.
+    /// Cleanup actions, and the kinds of which no object may remain afterwards.
     pub cleanup: Vec<UserAction>,
     pub cleaned_kinds: Vec<&'static Kind>,
 }
 
-/// What goes wrong in every run of a workload.
+/// The watch fault rates and the seed that all runs of a workload share.
 #[derive(Debug)]
 struct WatchFaults {
     seed: u64,
@@ -91,7 +93,7 @@ struct Run {
     writes: u64,
 }
 
-/// Has the witness look at what has changed.
+/// Runs the invariant checks whenever the cluster has changed, and keeps the first violation.
 struct Monitor {
     invariant: Invariant,
     last_change: Option<u64>,
@@ -112,7 +114,7 @@ impl Monitor {
     }
 }
 
-/// Users who do one thing after the other, and try again what was refused.
+/// Performs user actions in order, and retries the rejected ones.
 #[derive(Default)]
 struct Users {
     pending: Vec<UserAction>,
@@ -243,7 +245,7 @@ fn run(
     }
 }
 
-/// Runs the workload as it is, and again with crashes.
+/// Runs a workload once without a crash, and then repeatedly with one.
 pub fn drive(workload: &Workload, random: &mut ChaCha8Rng, results: &mut Results) {
     let faults = WatchFaults {
         seed: random.random(),

@@ -1,4 +1,4 @@
-//! Pods that are of use only together, in a cluster that has no room for all of them at first.
+//! Gang scheduling workload: a PodGroup in a cluster that initially lacks the capacity for all of its pods.
 
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
@@ -60,7 +60,7 @@ pub fn placed_together(random: &mut ChaCha8Rng) -> Workload {
         UserAction::Create(pod(name, "1", more))
     });
     let deleted = PODS.map(|name| UserAction::Delete(kinds::POD, name));
-    // They leave room for two.
+    // Until this pod is deleted, there is capacity for only two pods of the group.
     let freed = UserAction::Delete(kinds::POD, "large");
     let actions = created.into_iter().chain([freed]);
     Workload {
@@ -76,7 +76,7 @@ pub fn placed_together(random: &mut ChaCha8Rng) -> Workload {
         convergence_s: 60,
         late_writes: false,
         invariant: invariant(|world| {
-            // A leader that dies half way has given nodes to some; the next goes on.
+            // A leader that crashes midway may have bound only some of the pods. The next leader binds the rest.
             let no_crash = world.crashes == 0 && world.crash_after != Some(0);
             let left = world.get(kinds::POD_GROUP, "default", GROUP).is_some();
             match no_crash && left {

@@ -1,5 +1,5 @@
-//! Ingresses: the leader writes into each where it is reached, also when it looks at what was true a while ago or dies in
-//! between; in the end all is said, and nothing more.
+//! Ingress status workload: the leader publishes the gateway's addresses in each Ingress, even with a stale view or a
+//! crash midway. Eventually every status is correct and nothing more is written.
 
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
@@ -13,7 +13,7 @@ use trireme_reference_model::cluster::{Machines, World};
 use super::Results;
 use super::action::{CORES, UserAction, add_node};
 
-/// Looks at the newest objects after which everything has to be said.
+/// Number of reconciles on up-to-date objects after which all statuses must be correct.
 const MAX_RECONCILES: u32 = 4;
 
 fn ingress(name: &str, class: Option<&str>) -> UserAction {
@@ -31,7 +31,7 @@ fn ingress(name: &str, class: Option<&str>) -> UserAction {
     UserAction::Create(ingress)
 }
 
-/// What a server knows of the mesh.
+/// Builds a server's view of the mesh from the current objects.
 fn mesh(world: &World) -> Result<Mesh, String> {
     let mut mesh = Mesh::new();
     for kind in Mesh::watched() {
@@ -93,7 +93,7 @@ fn run(random: &mut ChaCha8Rng, world: &mut World) -> Result<(), String> {
         UserAction::Create(foreign),
         ingress("shop", None),
         ingress("foreign", Some("foreign")),
-        // Its address goes with it.
+        // The partitioned node's address is withdrawn.
         UserAction::Partition("n1"),
         ingress("blog", None),
         UserAction::Delete(kinds::INGRESS, "shop"),
@@ -106,7 +106,7 @@ fn run(random: &mut ChaCha8Rng, world: &mut World) -> Result<(), String> {
         }
         let before = mesh(world)?;
         world.run_for(random.random_range(0..=15), |_| {});
-        // A leader that dies has written a part of it.
+        // A leader that crashes writes only part of its plan.
         let written = random.random_range(0..=2);
         world.execute_external_plan(&plan(&before, world.now), written);
     }

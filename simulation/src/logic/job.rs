@@ -1,4 +1,4 @@
-//! Jobs whose pods end well or fail, on nodes that are lost, and that users hold up; and CronJobs.
+//! Job and CronJob workloads: pods that succeed or fail, lost nodes, and suspension.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ use super::drive::{Pause, Workload, invariant};
 use super::observe;
 
 const JOB: &str = "sum";
-/// Nobody gives up after fewer failures than this.
+/// A backoff limit that is never reached.
 const UNLIMITED_BACKOFF: i64 = 1_000;
 
 fn job(more: Value) -> Value {
@@ -48,7 +48,7 @@ fn workload(name: &'static str, job: Value, task: Task) -> Workload {
         late_writes: true,
         invariant: invariant(|_| Ok(())),
         final_state: Box::new(|_| Ok(String::new())),
-        // Its pods go with it.
+        // Deleting the Job also deletes its pods.
         cleanup: vec![UserAction::Patch(
             kinds::JOB,
             JOB,
@@ -58,7 +58,7 @@ fn workload(name: &'static str, job: Value, task: Task) -> Workload {
     }
 }
 
-/// How the Job has ended, in words; where it has, and every pod that ended well is counted.
+/// Describes the outcome of the Job. Fails unless it has finished and every succeeded pod is counted.
 fn outcome(world: &World) -> Result<String, String> {
     let job = world.get(kinds::JOB, "default", JOB);
     let job = job.ok_or_else(|| "the Job does not exist".to_owned())?;
@@ -81,7 +81,7 @@ fn outcome(world: &World) -> Result<String, String> {
     }
     Ok(match verdict {
         Some(Verdict::Complete) => format!("complete, {succeeded} succeeded, {failed} failed"),
-        // How many ran beside the last one that failed is a matter of moments.
+        // The counts are omitted because the number of pods running at the last failure depends on timing.
         _ => "failed".to_owned(),
     })
 }
@@ -96,7 +96,7 @@ fn expect_outcome(wanted: String) -> Box<dyn Fn(&World) -> Result<String, String
     })
 }
 
-/// Pods fail a few times before they end well: as often as is allowed, or more often.
+/// Returns a workload whose pods fail a few times before succeeding, either within the backoff limit or beyond it.
 pub fn counted(random: &mut ChaCha8Rng) -> Workload {
     let completions = random.random_range(1..=4);
     let parallelism = random.random_range(1..=3);
@@ -127,7 +127,7 @@ pub fn counted(random: &mut ChaCha8Rng) -> Workload {
         before = progress.verdict;
         found.map_err(|it| it.to_string())
     });
-    // Each index has its own failures.
+    // In an Indexed Job, each index fails separately.
     let all = i64::from(failures) * if is_indexed { completions } else { 1 };
     workload.final_state = expect_outcome(match all > back_off {
         true => "failed".to_owned(),
@@ -136,7 +136,8 @@ pub fn counted(random: &mut ChaCha8Rng) -> Workload {
     workload
 }
 
-/// Nodes are lost, for which nobody blames the Job: it loses no attempt, and no index runs in two places.
+/// Returns a workload that loses nodes. The disruptions must not count as failures, and no index may run twice at the
+/// same time.
 pub fn on_lost_nodes(random: &mut ChaCha8Rng) -> Workload {
     let completions = random.random_range(2..=4);
     let object = job(json!({
@@ -174,7 +175,7 @@ pub fn on_lost_nodes(random: &mut ChaCha8Rng) -> Workload {
     workload
 }
 
-/// Users hold the Job up, let it go on, and change how many of its pods run at a time.
+/// Returns a workload that suspends and resumes the Job, and changes its parallelism.
 pub fn suspended(random: &mut ChaCha8Rng) -> Workload {
     let completions = 3;
     let object = job(json!({"completions": completions, "parallelism": 2}));
@@ -218,7 +219,8 @@ pub fn suspended(random: &mut ChaCha8Rng) -> Workload {
     workload
 }
 
-/// A Job each minute, longer or shorter than that, as its policy has it.
+/// Returns a CronJob workload with a random concurrency policy, whose Jobs run for less or more than the one-minute
+/// schedule.
 pub fn cron_job(random: &mut ChaCha8Rng) -> Workload {
     let policies = ["Allow", "Forbid", "Replace"];
     let policy = policies[random.random_range(0..policies.len())];
@@ -239,7 +241,7 @@ pub fn cron_job(random: &mut ChaCha8Rng) -> Workload {
     });
     let suspend = json!({"spec": {"suspend": true}});
     let mut seen_jobs = BTreeMap::new();
-    // Of those that make room for the next one the last alone comes to its end.
+    // When each Job is replaced by the next, only the last one finishes.
     let kept = if policy == "Replace" && seconds > 60 {
         1
     } else {

@@ -1,5 +1,5 @@
-//! What a namespace has besides its workloads: Services and where they lead, accounts and their tokens, roles, volumes
-//! that belong to a pod; and a namespace that is deleted with all that. Beside it, definitions that want the same name.
+//! Workloads for the remaining controllers: Services and endpoints, ServiceAccounts and tokens, ClusterRole
+//! aggregation, ephemeral volumes, namespace deletion, CRD name conflicts, and the expiry of old objects.
 
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
@@ -11,7 +11,7 @@ use super::action::{CORES, UserAction};
 use super::drive::{Pause, Workload, invariant};
 
 const SERVICE_NAME: &str = "kubernetes.io/service-name";
-/// 2030-01-01T01:30:00Z.
+/// Time at which the test Event expires: 2030-01-01T01:30:00Z.
 const EVENT_EXPIRY_S: i64 = 1_893_461_400;
 
 fn service(name: &str, spec: &Value) -> Value {
@@ -101,7 +101,7 @@ fn objects() -> Vec<Value> {
             "apiVersion": "flowcontrol.apiserver.k8s.io/v1", "kind": "FlowSchema", "metadata": {"name": "lost"},
             "spec": {"priorityLevelConfiguration": {"name": "nowhere"}},
         }),
-        // Nobody but the taint takes it from its node.
+        // Only taint-based eviction can remove this pod from its node.
         json!({
             "apiVersion": "v1", "kind": "Pod", "metadata": {"name": "pinned", "namespace": "default"},
             "spec": {"nodeSelector": {"kubernetes.io/hostname": "n1"}, "containers": containers},
@@ -123,7 +123,7 @@ fn objects() -> Vec<Value> {
     ]
 }
 
-/// Addresses of a Service's slices that are ready.
+/// Returns the number of ready endpoints in a Service's EndpointSlices.
 fn endpoints(world: &World, service: &str) -> usize {
     let slices = world.all(kinds::ENDPOINT_SLICE).into_iter();
     let slices = slices.filter(|it| meta::label(it, SERVICE_NAME) == Some(service));
@@ -256,8 +256,8 @@ pub fn resources(random: &mut ChaCha8Rng) -> Workload {
     }
 }
 
-/// What nobody needs any more after an hour: an event, counted from the second time that it happens; a certificate's request,
-/// which is signed before; a token, and what it has signed.
+/// Returns a workload of objects that expire after an hour: an Event, counted from its second occurrence; a
+/// CertificateSigningRequest, which is signed first; and a bootstrap token with its signature.
 pub fn expiring(random: &mut ChaCha8Rng) -> Workload {
     let event = json!({
         "apiVersion": "v1", "kind": "Event", "metadata": {"name": "old", "namespace": "default"},
@@ -301,7 +301,7 @@ pub fn expiring(random: &mut ChaCha8Rng) -> Workload {
         cores: CORES,
         tasks: Vec::new(),
         objects: vec![event, token, signed, request],
-        // The event is there until half past one.
+        // The updated Event must exist until 01:30.
         actions: vec![
             (UserAction::Approve("eve"), Pause::steps(until.steps)),
             (UserAction::Patch(kinds::EVENT, "old", again), until),

@@ -1,4 +1,4 @@
-//! What a world shows of one kind, as the checks take it.
+//! Extracts the state of the model cluster in the form that the checkers take as input.
 
 use std::collections::BTreeMap;
 
@@ -17,19 +17,19 @@ pub fn number(object: &Value, pointer: &str) -> i64 {
     object.pointer(pointer).and_then(Value::as_i64).unwrap_or(0)
 }
 
-/// Whether a pod runs no more.
+/// Returns true if a pod is in a terminal phase.
 pub fn is_terminated(pod: &Value) -> bool {
     pod["status"]["phase"] == "Succeeded" || pod["status"]["phase"] == "Failed"
 }
 
-/// Pods with this label `app`, whatever has become of them.
+/// Returns all pods with this `app` label, in any phase.
 pub fn pods<'a>(world: &'a World, app: &str) -> Vec<&'a Value> {
     let pods = world.all(kinds::POD).into_iter();
     pods.filter(|pod| meta::label(pod, "app") == Some(app))
         .collect()
 }
 
-/// Those that are to run: nobody has told them to go, and they have not ended.
+/// Returns the application's pods that are neither being deleted nor in a terminal phase.
 pub fn active<'a>(world: &'a World, app: &str) -> Vec<&'a Value> {
     let mut pods = pods(world, app);
     pods.retain(|pod| meta::deletion_timestamp(pod).is_none() && !is_terminated(pod));
@@ -41,7 +41,7 @@ pub fn ready(world: &World, app: &str) -> i64 {
     active.filter(|pod| is_ready(pod)).count() as i64
 }
 
-/// Names of pods with the image that each has, and whether it serves.
+/// Describes the application's pods by name, image and readiness.
 pub fn state(world: &World, app: &str) -> String {
     let pods = pods(world, app).into_iter();
     let descriptions = pods.map(|pod| {
@@ -53,7 +53,7 @@ pub fn state(world: &World, app: &str) -> String {
     descriptions.collect::<Vec<_>>().join(", ")
 }
 
-/// What runs on nodes of the pods whose names begin so.
+/// Returns the pods with this name prefix that are actually running on nodes.
 pub fn running(world: &World, prefix: &str) -> Vec<Running> {
     let running = world.running().filter(|it| it.pod.name.starts_with(prefix));
     let running = running.map(|it| Running {
@@ -64,7 +64,7 @@ pub fn running(world: &World, prefix: &str) -> Vec<Running> {
     running.collect()
 }
 
-/// The pods of a StatefulSet.
+/// Returns the pods of a StatefulSet.
 pub fn members(world: &World, app: &str) -> Vec<Member> {
     let pods = pods(world, app).into_iter();
     let members = pods.filter_map(|pod| {
@@ -77,7 +77,7 @@ pub fn members(world: &World, app: &str) -> Vec<Member> {
     members.collect()
 }
 
-/// The pods of a DaemonSet by the nodes that they are for; every node is there.
+/// Returns the pod counts of a DaemonSet for every node, including nodes without pods.
 pub fn pods_per_node(world: &World, app: &str) -> BTreeMap<String, NodePods> {
     let nodes = world.all(kinds::NODE).into_iter();
     let nodes = nodes.map(|node| (meta::name(node).to_owned(), NodePods::default()));
@@ -99,12 +99,12 @@ fn has_condition(job: &Value, condition: &str) -> bool {
     conditions.any(|it| it["type"] == condition && it["status"] == "True")
 }
 
-/// Whether a Job has ended.
+/// Returns true if a Job is Complete or Failed.
 pub fn is_finished(job: &Value) -> bool {
     has_condition(job, "Complete") || has_condition(job, "Failed")
 }
 
-/// How far a Job is; nothing where there is none.
+/// Returns the progress of a Job, or `None` if it does not exist.
 pub fn progress(world: &World, name: &str) -> Option<Progress> {
     let job = world.get(kinds::JOB, "default", name)?;
     let uncounted = |how: &str| {
@@ -128,7 +128,7 @@ pub fn progress(world: &World, name: &str) -> Option<Progress> {
     })
 }
 
-/// Names of all objects of a kind, with their uids.
+/// Returns the UIDs of all objects of a kind, by name.
 pub fn uids(world: &World, kind: &kinds::Kind) -> BTreeMap<String, String> {
     let objects = world.all(kind).into_iter();
     let uids = objects.map(|it| (meta::name(it).to_owned(), meta::uid(it).to_owned()));

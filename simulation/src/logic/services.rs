@@ -1,5 +1,5 @@
-//! Services of type LoadBalancer that come and go while a pool has too few addresses for them, and one that leads nowhere until
-//! it has a pod. An address passes from one Service to another, and its range is deleted.
+//! Service workload: LoadBalancer Services compete for a pool with too few IPs, and one Service has no backends until
+//! its pod is created. A cluster IP is reused by another Service, and its ServiceCIDR is deleted.
 
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
@@ -11,7 +11,7 @@ use trireme_reference_model::cluster::invariants::addresses_are_unique;
 use super::action::{CORES, UserAction};
 use super::drive::{Pause, Workload, invariant};
 
-/// The first two go, so that others get their addresses.
+/// The LoadBalancer Services. The first two are deleted, so that others receive their IPs.
 const LOAD_BALANCERS: [&str; 6] = ["first", "second", "third", "fourth", "fifth", "sixth"];
 
 fn service(name: &str, spec: Value) -> Value {

@@ -1,4 +1,4 @@
-//! StatefulSets: in their order, above a partition, on nodes that are lost and come back, and with claims that users delete.
+//! StatefulSet workloads: ordered updates, partitioned rollouts, lost nodes, and deleted PersistentVolumeClaims.
 
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
@@ -40,7 +40,7 @@ fn change(spec: Value) -> UserAction {
     UserAction::Patch(kinds::STATEFUL_SET, SET, json!({"spec": spec}))
 }
 
-/// What there is to be in the end: pods with these numbers, each with its image.
+/// Formats the expected final state: ready pods with these ordinals and image versions.
 fn pods(images: impl Iterator<Item = (i64, u64)>) -> String {
     let pods = images.map(|(index, image)| format!("{SET}-{index} db:{image} ready"));
     pods.collect::<Vec<_>>().join(", ")
@@ -79,8 +79,9 @@ fn workload(name: &'static str, set: Value) -> Workload {
     }
 }
 
-/// Templates and sizes change faster than the set follows, and its pods still come and go one by one. It only shrinks when it
-/// has followed: a pod that is one too many may go while another one is away.
+/// Returns a workload whose template and replica count change faster than the controller converges; pods must still be
+/// created and deleted one at a time. It scales down only after converging, because a surplus pod may be deleted while
+/// another pod is unavailable.
 pub fn ordered(random: &mut ChaCha8Rng) -> Workload {
     let mut replicas = random.random_range(2..=4);
     let mut workload = workload("ordered StatefulSet", set(replicas, json!({})));
@@ -88,7 +89,7 @@ pub fn ordered(random: &mut ChaCha8Rng) -> Workload {
     for _ in 0..random.random_range(3..=5) {
         let mut pause = Pause::steps(random.random_range(0..=150));
         let action = if random.random_bool(0.6) {
-            // Now and then one that was there before.
+            // This sometimes returns to an earlier version.
             newest = (newest + random.random_range(0..=1)) % 4 + 1;
             change(image(newest))
         } else {
@@ -105,7 +106,7 @@ pub fn ordered(random: &mut ChaCha8Rng) -> Workload {
     }
     workload.invariant = invariant(|world| {
         let mut found = at_most_one(&observe::running(world, "db-"));
-        // Without their set, all go at once.
+        // Once the StatefulSet is deleted, all of its pods are deleted at once.
         if world.get(kinds::STATEFUL_SET, "default", SET).is_some() {
             found = found.and_then(|()| in_order(0, &observe::members(world, SET)));
         }
@@ -116,7 +117,7 @@ pub fn ordered(random: &mut ChaCha8Rng) -> Workload {
     workload
 }
 
-/// Only pods from the partition on get the new template, whatever number the first one has.
+/// Returns a workload in which only the pods at or above the partition are updated, for any start ordinal.
 pub fn partitioned(random: &mut ChaCha8Rng) -> Workload {
     let (replicas, start) = (3, 3 * random.random_range(0..=1));
     let first = set(replicas, json!({"ordinals": {"start": start}}));
@@ -138,7 +139,7 @@ pub fn partitioned(random: &mut ChaCha8Rng) -> Workload {
             return Ok(());
         };
         let partition = observe::number(set, "/spec/updateStrategy/rollingUpdate/partition");
-        // Before the first change nobody is to be replaced.
+        // No pod may be replaced before the first change.
         let is_new = observe::number(set, "/metadata/generation") > 1;
         let kept = if is_new { partition } else { replicas };
         unchanged_below_partition(start + kept, before, &now).map_err(|it| it.to_string())
@@ -150,8 +151,8 @@ pub fn partitioned(random: &mut ChaCha8Rng) -> Workload {
     workload
 }
 
-/// A node is cut off and comes back; another one loses its power and is taken out of the cluster. What may still run somewhere
-/// is not replaced.
+/// Returns a workload in which one node is partitioned and reconnected, and another is powered off and taken out of
+/// service. A pod that may still be running must not be replaced.
 pub fn on_lost_nodes(random: &mut ChaCha8Rng) -> Workload {
     let policies = ["OrderedReady", "Parallel"];
     let policy = policies[random.random_range(0..policies.len())];
@@ -166,7 +167,7 @@ pub fn on_lost_nodes(random: &mut ChaCha8Rng) -> Workload {
     let steps = |random: &mut ChaCha8Rng| Pause::steps(random.random_range(0..=100));
     let is_removed = random.random_bool(0.5);
     let taint = json!([{"key": "node.kubernetes.io/out-of-service", "effect": "NoExecute"}]);
-    // Both make sure that it has no power first.
+    // Both actions require that the node is powered off first.
     let decommission = match is_removed {
         true => UserAction::RemoveNode("n2"),
         false => UserAction::Patch(kinds::NODE, "n2", json!({"spec": {"taints": taint}})),
@@ -189,7 +190,8 @@ pub fn on_lost_nodes(random: &mut ChaCha8Rng) -> Workload {
     workload
 }
 
-/// Users delete claims that are in use, and sizes change while claims go with their pods: each pod has its claim in the end.
+/// Returns a workload that deletes claims that are in use, and scales with a retention policy of `Delete`. Each pod
+/// must end up with its claim.
 pub fn with_claims(random: &mut ChaCha8Rng) -> Workload {
     let templates = json!([{
         "metadata": {"name": "data"},

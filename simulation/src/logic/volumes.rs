@@ -1,5 +1,5 @@
-//! Claims and the volumes that people made for them: users delete claims that are in use and make others under the same name,
-//! and nobody gets to see what somebody else has written.
+//! Static PersistentVolume workload: users delete claims that are in use and recreate them under the same name. No
+//! claim may be bound to a volume that still holds another claim's data.
 
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
@@ -37,7 +37,7 @@ fn claim(name: &str) -> Value {
     })
 }
 
-/// A pod that mounts the claim of its name.
+/// Returns a pod that mounts the claim with the same name.
 fn pod(name: &str) -> Value {
     json!({
         "apiVersion": "v1", "kind": "Pod",
@@ -49,7 +49,7 @@ fn pod(name: &str) -> Value {
     })
 }
 
-/// Claims that name their volume for good, and the volumes that somebody has made free.
+/// Returns the completed claim bindings, and records the volumes whose `claimRef` has been cleared.
 fn bindings(world: &World, owners: &mut Owners) -> Vec<Binding> {
     let volumes = world.all(kinds::PERSISTENT_VOLUME);
     for volume in volumes.iter().filter(|it| it["spec"]["claimRef"].is_null()) {
@@ -121,7 +121,7 @@ pub fn claimed(random: &mut ChaCha8Rng) -> Workload {
             (UserAction::Delete(pods, "a"), steps(random)),
             (UserAction::Create(claim("a")), steps(random)),
             (UserAction::Create(pod("a")), Pause::seconds(20)),
-            // The volume that the first claim had is free for others only now.
+            // Only at this point does the first claim's volume become available to other claims.
             (UserAction::RecycleVolumes, steps(random)),
         ],
         convergence_s: 30,
@@ -135,7 +135,7 @@ pub fn claimed(random: &mut ChaCha8Rng) -> Workload {
                 claims.map(move |claim| (claim.as_str(), pod.pod.name.as_str()))
             });
             let found = found.and_then(|()| mounted_claims_exist(mounted, &claims));
-            // Until people delete them.
+            // Volumes must be retained until a user deletes them.
             let now = observe::uids(world, kinds::PERSISTENT_VOLUME);
             let before = disks.get_or_insert_with(|| now.clone());
             let volumes = world.all(kinds::PERSISTENT_VOLUME).into_iter();

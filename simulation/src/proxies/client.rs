@@ -1,4 +1,5 @@
-//! Clients: one request after the other, some on kept connections, some given up, some in HTTP/2.
+//! Simulated HTTP clients that send requests sequentially. Some reuse connections, some cancel requests, and some use
+//! HTTP/2.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,9 +22,10 @@ use super::record::{Record, now_ms};
 use super::wire::Reader;
 use crate::sim::{Exit, TcpStream};
 
-/// Beyond the route's timeout: connecting to a proxy that is down and comes back, and the way there and back.
+/// Client timeout. It exceeds the route timeout to allow for connecting to a proxy that is restarting, and for the
+/// round trip.
 const CLIENT_TIMEOUT: Duration = Duration::from_millis(ROUTE_TIMEOUT_MS + 4_000);
-/// What comes this long after an answer was not asked for.
+/// How long to check an idle connection for unsolicited bytes before reusing it.
 const IDLE_CHECK_TIMEOUT: Duration = Duration::from_millis(1);
 
 #[derive(Clone)]
@@ -38,7 +40,7 @@ pub struct Client {
     pub phase: watch::Receiver<Phase>,
 }
 
-/// What clients do.
+/// The phase of the client workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
     Wait,
@@ -51,7 +53,7 @@ enum Connection {
     Http2(SendRequest<Full<Bytes>>),
 }
 
-/// What is asked.
+/// The parameters of one request.
 struct RequestSpec {
     id: u64,
     service: &'static str,
@@ -68,7 +70,7 @@ impl RequestSpec {
     }
 }
 
-/// How it ended, and the version of the route that the answer names.
+/// The outcome of a request, and the route version named in the response.
 type RequestResult = (RequestOutcome, Option<u64>);
 
 pub async fn run(mut client: Client) -> Exit {
@@ -136,7 +138,7 @@ pub async fn run(mut client: Client) -> Exit {
     Ok(())
 }
 
-/// A kept connection, unless it was closed meanwhile; nothing may have come on it that was not asked for.
+/// Returns the reused connection unless it has been closed. Unsolicited bytes on it are a violation.
 async fn still_open(client: &Client, pooled: Option<Connection>) -> Option<Connection> {
     match pooled? {
         Connection::Http1(mut connection) => {
@@ -195,7 +197,7 @@ async fn send(
     }
 }
 
-/// Also whether the connection is to be closed.
+/// Sends an HTTP/1.1 request. Returns the outcome, the route version, and whether the connection must be closed.
 async fn send_http1(
     client: &Client,
     connection: &mut Reader<TcpStream>,
@@ -266,7 +268,7 @@ async fn send_http2(
     };
     let response = match sender.send_request(request).await {
         Ok(response) => response,
-        // A head that waits to be sent is lost when its stream is reset.
+        // Response headers that are still queued are lost when their stream is reset.
         Err(error) if was_reset(&error) => return (RequestOutcome::Truncated, None),
         Err(_) => return (RequestOutcome::Closed, None),
     };

@@ -1,5 +1,5 @@
-//! What a workload would have if everything were made anew from the objects: the truth that proxies and other clients
-//! are held against.
+//! The expected configuration of a workload, generated from scratch from the stored objects. Proxies and other xDS
+//! clients are checked against it.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ use trireme_state::{KeyValue, RangeRequest};
 use trireme_xds::pb::envoy::config::core::v3::Node;
 use trireme_xds::{Kind, parse};
 
-/// What a replica holds below a prefix that ends with a slash.
+/// Returns the keys that a replica stores under a prefix that ends with a slash.
 fn read_prefix(replica: &Replica, prefix: &str) -> anyhow::Result<Vec<KeyValue>> {
     let mut end = prefix.as_bytes().to_vec();
     if let Some(last) = end.last_mut() {
@@ -30,15 +30,15 @@ fn read_prefix(replica: &Replica, prefix: &str) -> anyhow::Result<Vec<KeyValue>>
     Ok(replica.range(&request)?.kvs)
 }
 
-/// Whether the cluster has what every cluster has: the API's own Service is written last, and is part of the mesh.
+/// Returns true if the cluster is bootstrapped. The `kubernetes` Service is written last, and is part of the mesh.
 pub fn is_bootstrapped(replica: &Replica) -> anyhow::Result<bool> {
     let key = kinds::SERVICE.key("default", "kubernetes");
     let services = read_prefix(replica, &kinds::SERVICE.prefix(Some("default")))?;
     Ok(services.iter().any(|kv| kv.key == key.as_bytes()))
 }
 
-/// The first object of which a replica does not hold the write that was acknowledged last, if there is one. `written` has
-/// revisions by storage key.
+/// Returns a violation for the first object whose last acknowledged write the replica lacks. `written` maps storage
+/// keys to revisions.
 pub fn find_lost_write(
     replica: &Replica,
     written: &BTreeMap<String, u64>,
@@ -56,7 +56,7 @@ pub fn find_lost_write(
     Ok(durability::check_newest(written, &revisions).err())
 }
 
-/// A mesh that never saw anything but the objects as a replica holds them now.
+/// Builds a new mesh from only the objects that the replica currently stores.
 pub fn mesh(replica: &Replica) -> anyhow::Result<Mesh> {
     let mut mesh = Mesh::new();
     for kind in Mesh::watched() {
@@ -69,7 +69,7 @@ pub fn mesh(replica: &Replica) -> anyhow::Result<Mesh> {
     Ok(mesh)
 }
 
-/// Made anew for one workload.
+/// The expected configuration of one workload.
 pub struct ExpectedConfig {
     pub snapshot: Snapshot,
     pub versions: ResourceVersions,
@@ -102,7 +102,7 @@ impl ExpectedConfig {
         })
     }
 
-    /// The first thing in which a proxy differs.
+    /// Returns the first resource in which a proxy's configuration differs from the expected one.
     pub fn difference(&self, actual: &Snapshot) -> Option<String> {
         first_difference(&self.snapshot.clusters, &actual.clusters, "cluster")
             .or_else(|| first_difference(&self.snapshot.endpoints, &actual.endpoints, "endpoints"))

@@ -1,7 +1,11 @@
-//! What goes wrong in a world of proxies: upstreams' moods and crashes, hosts that come and go, configuration that
-//! changes, storms and is invalid, servers of the control plane that crash and lose what was not synced, whose disks
-//! stall, that are apart from each other and out of reach, proxies that crash, and links that hold messages up, lose
-//! some, or all in one direction or both.
+//! Fault injection (the nemesis) for proxy simulations.
+//!
+//! - Upstreams misbehave or crash, and endpoints are added and removed.
+//! - The configuration changes, arrives in bursts, or is invalid.
+//! - Control plane servers crash and lose unsynced writes, their disks stall, and they are partitioned from each other
+//!   or from their clients.
+//! - Proxies crash.
+//! - Links delay messages, or drop some or all of them in one or both directions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,17 +22,17 @@ use super::writer;
 use crate::machine::{self, Machines};
 use crate::sim::Sim;
 
-/// Versions of the configuration in one storm.
+/// Number of configuration versions in one burst.
 const BURST_VERSIONS: u64 = 20;
-/// The longest that a proxy is down: its clients' connections wait meanwhile.
+/// Maximum downtime of a proxy. Its clients' connection attempts wait in the meantime.
 const MAX_DOWN_MS: u64 = 1_500;
-/// Share of messages at which a lossy link begins to lose them.
+/// Probability per message that a lossy link starts dropping messages.
 const LOSS_RATE: f64 = 0.05;
 
 /// A link between a proxy and an upstream.
 type Link = (u64, usize);
 
-/// What is still to come of a fault.
+/// A follow-up action of a fault that is scheduled for later.
 enum Scheduled {
     HealUpstream { upstream: usize },
     ReleaseLink(Link),
@@ -51,12 +55,12 @@ pub struct Faults {
     pub machines: Machines,
     pub running: Running,
     pub record: Record,
-    /// The observers' host.
+    /// The host that runs the xDS observers.
     pub observers: &'static str,
     next_ms: u64,
     scheduled: BTreeMap<(u64, u64), Scheduled>,
     number: u64,
-    /// Links with which something is the matter.
+    /// The links that currently have a fault.
     links: BTreeSet<Link>,
     servers_down: BTreeSet<u64>,
     proxies_down: BTreeSet<u64>,
@@ -118,7 +122,7 @@ impl Faults {
         self.scheduled.insert((at_ms, self.number), action);
     }
 
-    /// To be called once for every step of the world.
+    /// Runs the scheduled actions and injects the faults that are due. Call it once per simulation step.
     pub fn step(&mut self, now_ms: u64, sim: &mut Sim<'_>) {
         while let Some(entry) = self.scheduled.first_entry()
             && entry.key().0 <= now_ms
@@ -159,7 +163,7 @@ impl Faults {
                 self.crash_server(server, now_ms + duration_ms, sim);
             }
             14 => {
-                // Longer than anything else, but for one that lasts.
+                // Crash all servers. This fault can last longer than any other temporary one.
                 for server in 1..=SERVERS {
                     let more_ms = self.random.random_range(0..=2_000);
                     self.crash_server(server, now_ms + duration_ms + more_ms, sim);
@@ -184,7 +188,7 @@ impl Faults {
 
     fn degrade_upstreams(&mut self, until_ms: u64) {
         let count = self.upstreams.len();
-        // Mostly a few; now and then all of them.
+        // Usually a few upstreams are affected, and occasionally all of them.
         let affected = match self.random.random_bool(0.15) {
             true => count,
             false => self.random.random_range(1..=3),
@@ -201,7 +205,7 @@ impl Faults {
         }
     }
 
-    /// A host drains, goes, and comes back.
+    /// Drains an endpoint, removes it, and later adds it again.
     fn churn(&mut self, now_ms: u64, duration_ms: u64) {
         let host = self.random.random_range(0..self.upstreams.len());
         if self.objects.drain(host) {
@@ -225,7 +229,7 @@ impl Faults {
         }
     }
 
-    /// The leader as often as any.
+    /// Picks a target server: the leader with probability 0.5, and otherwise any server.
     fn server(&mut self) -> u64 {
         let target_leader = self.random.random_bool(0.5);
         let any = self.random.random_range(1..=SERVERS);
@@ -233,7 +237,7 @@ impl Faults {
         leader.unwrap_or(any)
     }
 
-    /// Its process is gone, and of what it had not synced a part.
+    /// Crashes a server, which loses some of its unsynced writes.
     fn stop_server(&mut self, server: u64, detail: &str, sim: &mut Sim<'_>) {
         let name = machine::name(server);
         sim.crash(name.as_str());
@@ -253,8 +257,8 @@ impl Faults {
         }
     }
 
-    /// A server and the others do not reach each other, or it does not reach them, or they do not reach it. Whoever is
-    /// configured by it goes on, and lags when it is behind.
+    /// Partitions a server from the other servers, in one or both directions. Proxies that are connected to it
+    /// continue, with stale configuration if it falls behind.
     fn partition_server(&mut self, until_ms: u64, sim: &mut Sim<'_>) {
         let server = self.server();
         let (out, back) =
@@ -285,7 +289,7 @@ impl Faults {
         }
     }
 
-    /// A proxy, the observers or the writer, and a server do not reach each other, or one does not reach the other.
+    /// Partitions a server from a proxy, the observers or the writer, in one or both directions.
     fn partition_client(&mut self, until_ms: u64, sim: &mut Sim<'_>) {
         let server = self.server();
         let host = match self.random.random_range(0..=self.plan.proxies() + 1) {
@@ -348,7 +352,7 @@ impl Faults {
         self.schedule(until_ms, Scheduled::StartUpstream(upstream));
     }
 
-    /// A link with which nothing is the matter, and whose ends are up.
+    /// Picks a random link, and marks and returns it if it has no fault and both ends are up.
     fn healthy_link(&mut self) -> Option<Link> {
         let proxy = self.random.random_range(1..=self.plan.proxies());
         let upstream = self.random.random_range(0..self.upstreams.len());
@@ -451,7 +455,7 @@ impl Faults {
         }
     }
 
-    /// Ends all faults.
+    /// Heals all faults.
     pub fn heal(&mut self, sim: &mut Sim<'_>) {
         self.record.note("fault", "heal all faults");
         for (_, action) in std::mem::take(&mut self.scheduled) {
@@ -466,14 +470,14 @@ impl Faults {
         self.objects.restore_all();
     }
 
-    /// Takes away the whole control plane.
+    /// Stops the whole control plane.
     pub fn stop_control_plane(&mut self, sim: &mut Sim<'_>) {
         for server in 1..=SERVERS {
             self.stop_server(server, "with the whole control plane", sim);
         }
     }
 
-    /// Gives it back, with a configuration that nobody has seen.
+    /// Restarts the control plane, and writes a configuration that no proxy has seen.
     pub fn restart_control_plane(&mut self, sim: &mut Sim<'_>) {
         self.record.note("fault", "the control plane is restarted");
         for server in 1..=SERVERS {

@@ -1,8 +1,10 @@
-//! A world of identities: [sidecars](super::sidecar) in a strict mesh, with short-lived certificates of the real servers.
+//! mTLS identity simulation: [sidecars](super::sidecar) in a STRICT mesh, with short-lived certificates issued by the
+//! real servers.
 //!
-//! Pods are replaced by pods of other accounts at the same addresses while their endpoints lag, servers fall and links
-//! are cut, and another authority comes. When all has healed the old authority is given up, and no call may fail over it.
-//! Some worlds begin permissive and become strict in the midst of a roll-out, under strangers whose connections are open.
+//! Pods are replaced by pods of other service accounts at the same IPs while their endpoints lag, servers crash, links
+//! are partitioned, and a new CA is introduced. After healing, the old CA is removed, which must not fail any call.
+//! Some runs start in PERMISSIVE mode and switch to STRICT during a rollout, while plaintext clients have open
+//! connections.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -27,16 +29,17 @@ use crate::runner::Outcome;
 use crate::sim::{self, Sim};
 use crate::verdict;
 
-/// Those that only this world can find.
+/// The planted bugs that only this simulation can find.
 pub const BUGS: [Bug; 3] = [Bug::AnyServerIdentity, Bug::NoRenewal, Bug::PlaintextLetIn];
 const MESH_NAMESPACE: &str = "istio-system";
-/// Machines with a pod each. The first two keep their accounts, so that every Service has an endpoint.
+/// Number of hosts, each with one pod. The first two keep their service accounts, so that every Service has an
+/// endpoint.
 const SLOTS: usize = 4;
-/// Of a certificate.
+/// Lifetime of a workload certificate.
 const CERTIFICATE_TTL_MS: u64 = 60_000;
-/// Together they reach past the first renewals.
+/// Number of faults. Together they last beyond the first certificate renewals.
 const FAULTS: u32 = 6;
-/// Each of the three parts of a fault, at most.
+/// Maximum duration of each of the three stages of a fault.
 const STAGE_MS: u64 = 4_000;
 
 struct World<'a> {
@@ -85,7 +88,7 @@ fn peer_authentication(mode: &str) -> Value {
     )
 }
 
-/// As the leader marks it.
+/// Returns the CA Secret with the in-use annotation, as the leader would set it.
 fn in_use(ca: &Value) -> Value {
     let mut marked = ca.clone();
     marked["metadata"]["annotations"] = json!({ CA_IN_USE_ANNOTATION: "true" });
@@ -154,7 +157,7 @@ impl World<'_> {
             self.put(object("ServiceAccount", "v1", name, json!({})));
             let port = json!({ "name": "http", "port": PORT, "targetPort": APPLICATION_PORT });
             self.put(object("Service", "v1", name, json!({ "spec": { "clusterIP": format!("{a}.{b}.{c}.{d}"), "selector": { "app": name }, "ports": [port] } })));
-            // Certificates count only when a connection begins.
+            // Keep connections short, because certificates are verified only during the handshake.
             let short_connections =
                 json!({ "connectionPool": { "http": { "maxRequestsPerConnection": 2 } } });
             self.put(istio(
@@ -224,7 +227,8 @@ impl World<'_> {
         }
     }
 
-    /// Another pod takes an address. The old one's object and its endpoint go later, in either order.
+    /// Replaces a pod with a new one at the same IP. The old Pod object and its endpoint are removed later, in random
+    /// order.
     fn replace_pod(&mut self) -> Result<()> {
         let slot = self.random.random_range(0..SLOTS);
         let old = self.pods.borrow()[slot].clone();
@@ -248,7 +252,7 @@ impl World<'_> {
         self.run_random_time()
     }
 
-    /// A roll-out while a server is down, or while a server or a pod reaches no server.
+    /// Replaces a pod while a server is down, or while a server or a pod is partitioned from the servers.
     fn fault(&mut self) -> Result<()> {
         let server = self.random.random_range(1..=SERVERS);
         let victim = match self.random.random_range(0..3) {
@@ -279,8 +283,8 @@ impl World<'_> {
         self.wait_for_writes()
     }
 
-    /// From permissive to strict during a roll-out. It is in force when all has been well for as long as a configuration
-    /// may take; the roll-outs and faults that follow must not open anything again.
+    /// Switches from PERMISSIVE to STRICT during a rollout. STRICT must be in effect after one fault-free convergence
+    /// period, and later rollouts and faults must not admit plaintext again.
     fn switch_to_strict(&mut self) -> Result<()> {
         for slot in 0..SLOTS {
             let address = self.pods.borrow()[slot].address;
@@ -312,7 +316,8 @@ impl World<'_> {
             self.switch_to_strict()?;
         }
         let rotation_at = self.random.random_range(0..FAULTS);
-        // In some worlds it signs before all have heard of it: calls may fail then, and nothing else.
+        // In some runs the new CA signs before all proxies trust it. Calls may then fail, but no other property may be
+        // violated.
         let signs_early = self.random.random_bool(0.3);
         for number in 0..FAULTS {
             if number == rotation_at {
@@ -327,7 +332,7 @@ impl World<'_> {
         self.run(CONVERGENCE_TIMEOUT_MS)?;
         self.monitor.fault_free.set(true);
         self.put(in_use(&new));
-        // No certificate of before lasts through this.
+        // Wait until all certificates from the old CA have expired.
         self.run(CERTIFICATE_TTL_MS + STAGE_MS)?;
         self.delete(old);
         self.wait_for_writes()?;

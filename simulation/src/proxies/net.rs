@@ -1,4 +1,4 @@
-//! A proxy's network: the simulated one, shared by its workers as the kernel shares a port among sockets.
+//! The simulated network of a proxy. Its workers share each listening port, as with `SO_REUSEPORT`.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -17,11 +17,11 @@ use trireme_proxy::net::{
 use crate::sim;
 use crate::sim::{TcpListener, TcpStream};
 
-/// The ports of one proxy.
+/// The listening ports of one proxy.
 pub struct Ports {
     open: RefCell<BTreeMap<SocketAddr, Weak<Port>>>,
     random: RefCell<ChaCha8Rng>,
-    /// Where redirected connections were meant to go.
+    /// The original destination of redirected connections.
     original: SocketAddr,
 }
 
@@ -35,7 +35,7 @@ impl Ports {
     }
 }
 
-/// One port, and the connections that arrived for each worker that listens.
+/// A listening port, with an accept queue for each listening worker.
 struct Port {
     local: SocketAddr,
     queues: RefCell<BTreeMap<usize, VecDeque<Accepted>>>,

@@ -1,8 +1,9 @@
-//! The cluster's objects, as its users and controllers change them, and what each version of a route means.
+//! The Kubernetes and Istio objects of the simulation, the changes that users and controllers make to them, and the
+//! meaning of each route version.
 //!
-//! Two services select the same pods: `main`, whose route leads to all of them, and `switch`, whose route leads to
-//! the subset of the color of the day; the other subset is not there then. Each version of a route writes its number
-//! into requests and answers.
+//! Two Services select the same pods. The route of `main` targets all of them. The route of `switch` targets the subset
+//! of the current color, and the other subset is removed after a switch. Each route version writes its number into a
+//! request header and a response header.
 
 use std::net::IpAddr;
 
@@ -21,22 +22,22 @@ pub const MAIN: &str = "main";
 pub const SWITCH: &str = "switch";
 pub const BLUE: &str = "blue";
 pub const GREEN: &str = "green";
-/// What is looked at, by short names.
+/// Short names of the Envoy clusters that are sampled.
 pub const CLUSTERS: [&str; 3] = [MAIN, BLUE, GREEN];
-/// Of both services, and of the gateway.
+/// The port of both Services and of the gateway.
 pub const PORT: u16 = 80;
-/// Where a sidecar's clients believe that they connect to.
+/// The original destination that a sidecar's clients connect to.
 pub const SERVICE_ADDRESS: [u8; 4] = [10, 43, 0, 10];
-/// Says by which version of its route a request was sent.
+/// Header that records which route version handled a request.
 pub const VERSION_HEADER: &str = "x-configuration";
-/// Hosts that endpoint churn leaves.
+/// Minimum number of ready hosts that endpoint churn leaves.
 const MIN_READY_HOSTS: usize = 4;
 
 pub fn host(service: &str) -> String {
     format!("{service}.{NAMESPACE}.svc.cluster.local")
 }
 
-/// A cluster's whole name.
+/// Returns the full Envoy cluster name for a short name.
 pub fn cluster(short: &str) -> String {
     match short {
         MAIN => format!("outbound|{PORT}||{}", host(MAIN)),
@@ -44,26 +45,26 @@ pub fn cluster(short: &str) -> String {
     }
 }
 
-/// What becomes of an endpoint.
+/// The state of an endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum EndpointState {
     Ready,
-    /// Terminating: it still serves, and takes nothing new.
+    /// The endpoint is terminating: it still serves, but receives no new requests.
     Draining,
     Removed,
 }
 
-/// A header's value in which the API, as Istio, sees nothing, and a proxy a word of its formats that nobody knows.
+/// A header value that the API accepts, as Istio does, but that a proxy rejects as an unknown format variable.
 const UNKNOWN_FORMAT: &str = "%NOBODY_KNOWS%";
-/// Places in a ring, of which nobody checks the number before the proxies: eight million are allowed.
+/// A ring hash size that only the proxies validate. They allow at most eight million entries.
 const OVERSIZED_RING: u64 = 9_000_000;
 
-/// What is wrong with an object.
+/// The ways in which an object can be invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Invalid {
-    /// A VirtualService begins with a route that proxies would refuse: the servers must leave that one out.
+    /// The first route of a VirtualService is one that proxies would NACK. The servers must omit it.
     Route,
-    /// A DestinationRule becomes clusters that proxies must refuse.
+    /// A DestinationRule produces clusters that proxies must NACK.
     Cluster,
 }
 
@@ -74,7 +75,7 @@ pub struct Objects {
     endpoint_states: Vec<EndpointState>,
     color: &'static str,
     invalid: Option<Invalid>,
-    /// The newest version of any route.
+    /// The latest version number of any route.
     version: u64,
 }
 
@@ -103,7 +104,7 @@ pub fn istio(kind: &str, name: &str, spec: Value) -> Value {
     )
 }
 
-/// A pod, and then what its node says of it.
+/// Returns the writes that create a pod and then set its status, as its node would.
 pub fn pod(name: &str, address: IpAddr, labels: Value) -> [PendingWrite; 2] {
     let pod = object(
         "Pod",
@@ -131,7 +132,7 @@ fn milliseconds(count: u64) -> String {
 }
 
 impl Objects {
-    /// The cluster as it is at the beginning. `proxies` are the addresses of the plan's.
+    /// Creates the initial objects. `proxies` contains the IP addresses of the plan's proxies.
     pub fn new(
         plan: Plan,
         writes: WriteQueue,
@@ -259,7 +260,7 @@ impl Objects {
                     "http1MaxPendingRequests": limits.pending,
                     "http2MaxRequests": limits.requests,
                     "maxRetries": limits.retries,
-                    // A changed cluster keeps its hosts, counts and ejections.
+                    // Alternate this value to change the cluster, which must keep its hosts, counters and ejections.
                     "maxRequestsPerConnection": 1_000 + self.version % 2,
                 },
             },
@@ -295,7 +296,7 @@ impl Objects {
         )
     }
 
-    /// A new version of a service's route.
+    /// Returns a write with a new version of a Service's route.
     fn route(&mut self, service: &str) -> PendingWrite {
         self.version += 1;
         let number = self.version;
@@ -351,7 +352,8 @@ impl Objects {
         }
     }
 
-    /// Leads to the other color: first it is there, then the route leads to it, then the old one is gone.
+    /// Switches the route to the other color, make-before-break: adds the new subset, updates the route, then removes
+    /// the old subset.
     pub fn switch(&mut self) -> &'static str {
         let before = self.color;
         self.color = if before == BLUE { GREEN } else { BLUE };
@@ -362,7 +364,7 @@ impl Objects {
         self.color
     }
 
-    /// Another version of both routes and their rules.
+    /// Writes a new version of both routes and their DestinationRules.
     pub fn touch(&mut self) {
         for service in [MAIN, SWITCH] {
             let route = self.route(service);
@@ -376,7 +378,7 @@ impl Objects {
         self.put(slices.map(PendingWrite::from));
     }
 
-    /// Drains a host; false where there would be too few.
+    /// Marks a host as terminating. Returns false if it is not ready or too few ready hosts would remain.
     pub fn drain(&mut self, host: usize) -> bool {
         let ready = self
             .endpoint_states
@@ -391,7 +393,7 @@ impl Objects {
         true
     }
 
-    /// Takes a drained host away.
+    /// Removes a drained host.
     pub fn remove(&mut self, host: usize) {
         if self.endpoint_states[host] == EndpointState::Draining {
             self.endpoint_states[host] = EndpointState::Removed;
@@ -399,7 +401,7 @@ impl Objects {
         }
     }
 
-    /// Gives a host back.
+    /// Makes a host ready again.
     pub fn add(&mut self, host: usize) {
         if self.endpoint_states[host] != EndpointState::Ready {
             self.endpoint_states[host] = EndpointState::Ready;
@@ -407,7 +409,7 @@ impl Objects {
         }
     }
 
-    /// Writes what must be refused; false where something is wrong already.
+    /// Writes an invalid configuration. Returns false if one is already in place.
     pub fn make_invalid(&mut self, invalid: Invalid) -> bool {
         if self.invalid.is_some() {
             return false;
@@ -417,7 +419,7 @@ impl Objects {
         true
     }
 
-    /// Puts right what must be refused.
+    /// Replaces the invalid configuration with a valid one.
     pub fn make_valid(&mut self) {
         if let Some(invalid) = self.invalid.take() {
             self.rewrite(invalid);

@@ -1,5 +1,5 @@
-//! Clients that only hold what servers of the control plane tell them, one in each protocol: what they hold is
-//! compared, for whatever happened on the way, it has to be the same.
+//! xDS observers: one delta client and one state-of-the-world client that only store the resources they receive. Both
+//! must end up with the expected configuration, regardless of the faults along the way.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -24,11 +24,11 @@ use crate::machine::name;
 use crate::server::API_PORT;
 use crate::sim::{Exit, TcpStream};
 
-/// Turmoil never sends again what was lost: a connection without an answer is given up.
+/// HTTP/2 keep-alive interval and timeout, so that an unresponsive connection is abandoned.
 const KEEP_ALIVE: Duration = Duration::from_millis(500);
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 const RECONNECT_BACKOFF: Duration = Duration::from_millis(100);
-/// Requests that wait to be sent.
+/// Capacity of the outgoing request queue.
 const OUTGOING: usize = 64;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,7 +37,7 @@ pub enum Protocol {
     StateOfTheWorld,
 }
 
-/// Shared with the world, which compares.
+/// An observer's resources, shared with the simulation driver, which checks them.
 #[derive(Clone, Default)]
 pub struct Resources(Arc<Mutex<Client>>);
 
@@ -63,7 +63,7 @@ impl Observer {
     }
 }
 
-/// What it asked for and knows, besides what it holds.
+/// An observer's subscriptions, nonces and parsed resources.
 #[derive(Default)]
 struct Subscriptions {
     known: ResourceStore,
@@ -71,7 +71,7 @@ struct Subscriptions {
     nonces: BTreeMap<Kind, String>,
 }
 
-/// Kinds that are asked for by the names that others refer to.
+/// Resource types that are subscribed to by name, as referenced by other resources.
 const BY_NAME: [Kind; 3] = [Kind::Endpoint, Kind::Route, Kind::Secret];
 
 pub async fn run(observer: Observer) -> Exit {
@@ -116,7 +116,7 @@ async fn follow(
     match observer.protocol {
         Protocol::Delta => {
             let (send, requests) = mpsc::channel(OUTGOING);
-            // What it is subscribed to is asked for anew, with what it has of it.
+            // Resubscribe on the new stream, and report the current versions as `initial_resource_versions`.
             subscriptions.subscribed.clear();
             for kind in [Kind::Cluster, Kind::Listener] {
                 let first =
@@ -169,7 +169,7 @@ async fn follow(
         }
         Protocol::StateOfTheWorld => {
             let (send, requests) = mpsc::channel(OUTGOING);
-            // It cannot say what it has, and begins as one that has just started.
+            // State-of-the-world xDS cannot report existing versions, so start from scratch.
             *subscriptions = Subscriptions::default();
             observer.resources.lock().reset();
             for kind in [Kind::Cluster, Kind::Listener] {
@@ -224,7 +224,7 @@ async fn follow(
     }
 }
 
-/// The name inside a resource: in the state of the world nothing else tells it.
+/// Returns the name inside a resource. State-of-the-world responses carry it nowhere else.
 fn name_in(kind: Kind, any: &Any) -> Option<String> {
     use trireme_xds::pb::envoy::config;
     use trireme_xds::pb::envoy::extensions::transport_sockets::tls::v3::Secret;
@@ -255,7 +255,7 @@ fn name_in(kind: Kind, any: &Any) -> Option<String> {
 }
 
 impl Subscriptions {
-    /// Name and digest; of what can be read, what it refers to is remembered.
+    /// Returns a resource's name and digest, and records its references if it can be parsed.
     fn read(&mut self, kind: Kind, name: &str, any: &Any) -> Option<(String, u64)> {
         if !kind.is_complete()
             && !self
@@ -263,7 +263,7 @@ impl Subscriptions {
                 .get(&kind)
                 .is_some_and(|subscribed| subscribed.contains(name))
         {
-            // Under way when it was unsubscribed from.
+            // The resource was in flight when the observer unsubscribed from it.
             return None;
         }
         if let Ok(parsed) = parse::resource(any) {
@@ -272,7 +272,7 @@ impl Subscriptions {
         Some((name.to_owned(), XxHash64::oneshot(0, &any.value)))
     }
 
-    /// Looks for what is referred to now; the kinds of which that has changed.
+    /// Updates the subscriptions to match the current references, and returns the resource types that changed.
     fn update_subscriptions(&mut self, observer: &Observer) -> Vec<Kind> {
         self.known.prune();
         let mut changed = Vec::new();

@@ -1,4 +1,4 @@
-//! What the seed decides about a world of proxies.
+//! The parameters that a seed determines for a proxy simulation.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,14 +15,14 @@ use crate::disk::DiskProfile;
 pub const ROUTE_TIMEOUT_MS: u64 = 1_000;
 pub const PER_TRY_TIMEOUT_MS: u64 = 300;
 pub const CONNECT_TIMEOUT_MS: u64 = 200;
-/// Of the control plane.
+/// Number of control plane servers.
 pub const SERVERS: u64 = 3;
-/// The longest that messages between a proxy and an upstream are held up.
+/// Maximum time for which messages between a proxy and an upstream are delayed.
 pub const MAX_HOLD_MS: u64 = 1_000;
-/// A sweep is due at a time and runs at the next look at the clock.
+/// Tolerance for an outlier detection sweep, which runs at the first clock check after it is due.
 const SWEEP_LATE_MS: u64 = 3;
 
-/// How hosts are chosen.
+/// The load balancing policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Balancing {
     RoundRobin,
@@ -32,14 +32,14 @@ pub enum Balancing {
     Maglev,
 }
 
-/// A share of requests under way that may be retries.
+/// A retry budget: the share of active requests that may be retries, with a minimum concurrency.
 #[derive(Clone, Copy, Debug)]
 pub struct Budget {
     pub percent: u32,
     pub min_concurrency: u32,
 }
 
-/// Limits of a cluster at one proxy.
+/// Circuit breaker limits of a cluster at one proxy.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
     pub connections: u32,
@@ -49,7 +49,7 @@ pub struct Limits {
     pub budget: Option<Budget>,
 }
 
-/// Outlier detection.
+/// Outlier detection settings.
 #[derive(Clone, Copy, Debug)]
 pub struct Outlier {
     pub consecutive_5xx: u32,
@@ -58,23 +58,23 @@ pub struct Outlier {
     pub max_percent: u32,
 }
 
-/// Everything that the seed decides at the beginning.
+/// All parameters that the seed determines at the start.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// One for each proxy.
+    /// The node type of each proxy.
     pub roles: Vec<NodeType>,
-    /// Of each proxy.
+    /// Number of workers per proxy.
     pub workers: usize,
     pub disk: DiskProfile,
     pub timing: Timing,
-    /// How long the servers keep what is overwritten.
+    /// History retention of the servers.
     pub history: Duration,
     pub upstreams: usize,
-    /// Of each proxy.
+    /// Number of clients per proxy.
     pub clients: u64,
-    /// Of them, that speak HTTP/2.
+    /// Number of those clients that use HTTP/2.
     pub clients_http2: u64,
-    /// Whether the upstreams of main and of switch are spoken to in HTTP/2.
+    /// Whether the upstreams of `main` and of `switch` use HTTP/2.
     pub upstream_http2: [bool; 2],
     pub think_ms: u64,
     pub latency_ms: u64,
@@ -120,7 +120,7 @@ impl Plan {
                 sync_max_us: sync_min_us + random.random_range(200..=3_000),
             },
             timing: Timing {
-                // Few entries kept: who is briefly away often needs a snapshot.
+                // Retain few entries, so that a briefly unavailable follower often needs a snapshot.
                 snapshot_entries: random.random_range(40..=400),
                 keep_entries: random.random_range(5..=60),
                 ..Timing::simulated()
@@ -160,13 +160,14 @@ impl Plan {
         self.roles.len() as u64
     }
 
-    /// How long a message takes where nothing is wrong: its way, and the steps in which it is sent and read.
+    /// Returns the maximum transit time of a message without faults: the link latency plus the steps in which it is
+    /// sent and read.
     pub fn transit_ms(&self) -> u64 {
         self.latency_ms + 2
     }
 
-    /// How long after healing a host may stay ejected. A host's n-th ejection in a row lasts n times the base, so
-    /// that the time of the faults bounds n.
+    /// Returns how long a host may stay ejected after healing. The n-th consecutive ejection lasts n times the base
+    /// time, so the duration of the fault phase bounds n.
     pub fn max_ejection_ms(&self) -> u64 {
         let Outlier {
             base_ms,

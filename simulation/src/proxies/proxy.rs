@@ -1,4 +1,4 @@
-//! A proxy's host: the product's workers and its xDS client on the simulated network, from a start to a crash.
+//! A proxy host: runs the real workers and xDS client on the simulated network until the host crashes.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -17,16 +17,16 @@ use super::objects::{NAMESPACE, PORT, SERVICE_ADDRESS};
 use super::record::{Record, now_ms};
 use crate::sim::Exit;
 
-/// 2026-01-01T00:00:00Z, as the world's clock has it.
+/// Start of simulated time, 2026-01-01T00:00:00Z, in Unix nanoseconds.
 pub const EPOCH_UNIX_NANOS: u64 = 1_767_225_600_000_000_000;
-/// Where a sidecar's redirected connections arrive.
+/// The port at which a sidecar receives redirected outbound connections.
 pub const OUTBOUND_PORT: u16 = 15_001;
 
 pub fn name_of(proxy: u64) -> String {
     format!("proxy-{proxy}")
 }
 
-/// Where clients of a proxy connect to.
+/// Returns the port that the clients of a proxy connect to.
 pub fn port_of(role: NodeType) -> u16 {
     match role {
         NodeType::Sidecar => OUTBOUND_PORT,
@@ -34,7 +34,7 @@ pub fn port_of(role: NodeType) -> u16 {
     }
 }
 
-/// Who a proxy says that it is.
+/// Returns the xDS node identity of a proxy.
 pub fn node_of(pod: &str, account: &str, role: NodeType, address: std::net::IpAddr) -> Node {
     let id = NodeId {
         node_type: role,
@@ -56,17 +56,17 @@ pub fn node_of(pod: &str, account: &str, role: NodeType, address: std::net::IpAd
     trireme_xds::node::node(&id, &metadata, "simulation", None)
 }
 
-/// A proxy that runs, as the world looks into it.
+/// A running proxy process, as inspected by the simulation.
 #[derive(Clone)]
 pub struct Instance {
     pub number: u64,
-    /// When its clock began.
+    /// Simulated time at which the process started, which is the origin of its clock.
     pub began_ms: u64,
     pub workers: u32,
     pub shared: Arc<Shared>,
 }
 
-/// The proxies that run.
+/// The running proxies, by ID.
 #[derive(Clone, Default)]
 pub struct Running(Arc<Mutex<BTreeMap<u64, Instance>>>);
 
@@ -78,14 +78,14 @@ impl Running {
     }
 }
 
-/// What a proxy needs to start, and start again.
+/// The configuration that a proxy needs to start and restart.
 #[derive(Clone)]
 pub struct Proxy {
     pub id: u64,
     pub seed: u64,
     pub workers: usize,
     pub node: Node,
-    /// Servers of the control plane, in the order of preference.
+    /// The control plane servers, in order of preference.
     pub servers: Vec<String>,
     pub starts: Arc<AtomicU64>,
     pub running: Running,

@@ -1,4 +1,4 @@
-//! What a world of proxies shows: its trace, and the traffic that is checked.
+//! The record of a proxy simulation: its trace, and the traffic history for the checkers.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -13,23 +13,24 @@ use crate::sim::RETRANSMIT_TIMEOUT;
 use super::proxy;
 use super::upstream;
 
-/// Shared by all hosts of a world.
+/// Handle to the record, shared by all hosts of a simulation.
 #[derive(Clone, Default)]
 pub struct Record(Arc<Mutex<Recorded>>);
 
 #[derive(Default)]
 pub struct Recorded {
-    /// Of the servers, and everybody's trace and violations.
+    /// The servers' record, which also holds the trace and the violations of all hosts.
     pub servers: crate::record::Record,
     pub traffic: Traffic,
     /// All versions of all routes.
     pub versions: Vec<Version>,
-    /// How long messages take where nothing holds them up.
+    /// Maximum transit time of a message without faults.
     pub transit_ms: u64,
-    /// By proxy and upstream, since when messages between them are held up or, when that is over, until when.
+    /// Start and end of the latest delay fault on each proxy-upstream link. The end is `u64::MAX` while the fault
+    /// lasts.
     holds: BTreeMap<(u64, usize), (u64, u64)>,
     pub faults: u64,
-    /// Requests that their clients gave up.
+    /// Number of requests that their clients cancelled.
     pub cancelled: u64,
 }
 
@@ -69,7 +70,7 @@ impl Record {
         recorded.versions.push(version);
     }
 
-    /// A proxy goes down; whoever sees it serve again ends that.
+    /// Records the start of a proxy outage. The sampler ends it when the proxy is ready again.
     pub fn outage(&self, proxy: u64) {
         self.lock().traffic.outages.push(Outage {
             proxy,
@@ -78,7 +79,7 @@ impl Record {
         });
     }
 
-    /// An upstream goes down, or is out of reach of a proxy.
+    /// Records that an upstream is down, or unreachable from one proxy.
     pub fn upstream_failed(&self, upstream: usize, proxy: Option<u64>) {
         self.lock().traffic.upstream_outages.push(UpstreamOutage {
             host: upstream::name_of(upstream),
@@ -97,7 +98,8 @@ impl Record {
         }
     }
 
-    /// Messages between the two are held up from now on, and longer than now they never were.
+    /// Records that messages between a proxy and an upstream are delayed from now on. This replaces any earlier delay
+    /// of the link.
     pub fn delayed(&self, proxy: u64, upstream: usize) {
         self.lock()
             .holds
@@ -106,12 +108,12 @@ impl Record {
 
     pub fn released(&self, proxy: u64, upstream: usize) {
         if let Some((_, until_ms)) = self.lock().holds.get_mut(&(proxy, upstream)) {
-            // What was lost just before is sent again so much later.
+            // A segment that was lost just before the repair is retransmitted this much later.
             *until_ms = now_ms() + RETRANSMIT_TIMEOUT.as_millis() as u64;
         }
     }
 
-    /// How long a message that arrives now may have been under way.
+    /// Returns the maximum time that a message arriving now may have been in transit.
     pub fn transit_ms(&self, proxy: u64, upstream: usize) -> u64 {
         let recorded = self.lock();
         let usual_ms = recorded.transit_ms;
@@ -123,7 +125,7 @@ impl Record {
         }
     }
 
-    /// Returns its place, for what happens to it later.
+    /// Records a request's arrival at an upstream, and returns its index for later updates.
     pub fn arrived(&self, arrival: Arrival) -> usize {
         let mut recorded = self.lock();
         let line = format!(

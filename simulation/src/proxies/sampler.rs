@@ -1,4 +1,4 @@
-//! Looks into every proxy after a step, and notes what has changed.
+//! Samples the internal state of every proxy after each step, and records the changes.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -14,7 +14,7 @@ use super::plan::{CONNECT_TIMEOUT_MS, ROUTE_TIMEOUT_MS};
 use super::proxy::{Instance, Running, name_of};
 use super::record::{Record, now_ms};
 
-/// Upstreams by address.
+/// Upstream names by IP address.
 #[derive(Clone, Default)]
 pub struct Names(BTreeMap<IpAddr, String>);
 
@@ -36,15 +36,17 @@ impl Names {
 #[derive(Default)]
 pub struct Sampler {
     last: BTreeMap<(u64, &'static str), Sample>,
-    /// The newest state of each cluster in the newest life.
+    /// The latest state of each cluster in the current process of each proxy.
     states: BTreeMap<(u64, &'static str), (u64, Arc<ClusterState>)>,
-    /// States of clusters that were removed, and may be back in another: what was begun there goes on there.
+    /// States of removed clusters, which may have been recreated since. Requests that started on an old state continue
+    /// on it.
     former: BTreeMap<(u64, &'static str), Vec<Arc<ClusterState>>>,
-    /// The newest configuration of each cluster that was there, and when it took the place of others.
+    /// The latest configuration of each cluster, and the times at which it changed.
     changes: BTreeMap<(u64, &'static str), (Arc<Cluster>, Vec<u64>)>,
 }
 
-/// A connection whose pool is closed by a change may still be opened for who waits, and then serve one request.
+/// How long a connection can outlive its pool after a configuration change. It may still be opened for a pending
+/// request, and then serves that request.
 const CONNECTION_LINGER_MS: u64 = CONNECT_TIMEOUT_MS + ROUTE_TIMEOUT_MS;
 
 fn breaker_usage(state: &ClusterState) -> BreakerCounts {
@@ -64,7 +66,7 @@ impl Sampler {
                 end_outage(*id, record);
             }
             let (live, received) = (instance.shared.live(), instance.shared.snapshot());
-            // A proxy that has started while a cluster was invalid has no good one that could stay.
+            // A proxy that started while a cluster was invalid has no earlier valid version to keep.
             let has_nacked = || instance.shared.control_plane().rejected > 0;
             let dangling = dangling(&live).filter(|name| *name != cluster(MAIN) || !has_nacked());
             for name in CLUSTERS {
@@ -106,7 +108,7 @@ impl Sampler {
         self.last.insert(key, sample);
     }
 
-    /// How many requests wait in former states of a cluster.
+    /// Returns the number of requests that are pending on removed states of a cluster.
     fn former(
         &mut self,
         key: (u64, &'static str),
@@ -135,7 +137,7 @@ impl Sampler {
             .sum()
     }
 
-    /// How often a cluster's configuration has changed so lately that connections of before may remain.
+    /// Returns the number of configuration changes of a cluster that are recent enough for old connections to remain.
     fn changes(&mut self, key: (u64, &'static str), state: Option<&Arc<ClusterState>>) -> u32 {
         if let Some(state) = state {
             let first = || (state.config.clone(), Vec::new());
@@ -152,12 +154,12 @@ impl Sampler {
         changes.len() as u32
     }
 
-    /// The newest of each cluster at each proxy.
+    /// Returns the latest sample of each cluster at each proxy.
     pub fn last(&self) -> impl Iterator<Item = &Sample> {
         self.last.values()
     }
 
-    /// What is still counted for clusters that are gone, but for idle connections.
+    /// Describes the circuit breaker counts that removed clusters still hold, apart from idle connections.
     pub fn leaked_counts(&self) -> impl Iterator<Item = String> {
         self.former.iter().flat_map(|((proxy, name), former)| {
             let left = former.iter().map(|state| BreakerCounts {
@@ -172,7 +174,7 @@ impl Sampler {
     }
 }
 
-/// A proxy that was down serves again.
+/// Records that a proxy that was down is ready again.
 fn end_outage(proxy: u64, record: &Record) {
     let mut recorded = record.lock();
     let mut outages = recorded.traffic.outages.iter_mut();
@@ -183,7 +185,7 @@ fn end_outage(proxy: u64, record: &Record) {
     }
 }
 
-/// A cluster that a route in force names and that is not in force.
+/// Returns a cluster that an active route refers to but that is not active itself.
 fn dangling(live: &LiveConfig) -> Option<String> {
     let snapshot = live.snapshot();
     let exists = |name: &str| snapshot.clusters.contains_key(name);
@@ -216,8 +218,8 @@ fn sample(
     received: &Snapshot,
     names: &Names,
 ) -> Sample {
-    // What was given to the proxy, not what it made of it; where endpoints were taken away from a cluster that is
-    // still there, it goes on with those it had.
+    // Use the endpoints that the proxy received, not those that it derived. If the endpoints resource of an existing
+    // cluster was removed, the proxy keeps its previous hosts.
     let configured = received.clusters.get(full_name);
     let endpoints = configured.and_then(|cluster| received.endpoints_of(cluster));
     let assigned = endpoints

@@ -1,5 +1,5 @@
-//! A server of the control plane, complete: the replica on its disk, the API, the mesh that follows the objects and the
-//! discovery service, joined by the product's own assembly.
+//! A complete control plane server: the replica on its disk, the API, the mesh that watches the objects, and the xDS
+//! service, assembled by the product's own code.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -20,7 +20,7 @@ use crate::server::{API_PORT, Server, api_config, bootstrap, open, supervise};
 use crate::sim;
 use crate::sim::{Exit, TcpListener};
 
-/// The service accounts of those machines that have another than `default`.
+/// The service accounts by pod IP, for pods that do not use `default`.
 pub type Accounts = Rc<RefCell<BTreeMap<IpAddr, &'static str>>>;
 
 pub async fn run(server: Server, accounts: Accounts) -> Exit {
@@ -44,8 +44,8 @@ async fn serve(server: &Server, accounts: Accounts) -> anyhow::Result<Arc<Replic
     Ok(replica)
 }
 
-/// Who asks, which certificates and tokens would prove: an administrator where the objects are written, elsewhere the
-/// service account of the workload there.
+/// Returns the identity that a certificate or token would prove: an administrator for the writer, and otherwise the
+/// service account of the workload at that IP.
 fn identity(peer: IpAddr, accounts: &Accounts) -> Identity {
     if peer == sim::lookup(writer::HOST) {
         return Identity::new("simulation", [MASTERS]);

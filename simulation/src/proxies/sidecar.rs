@@ -1,5 +1,5 @@
-//! A pod with a sidecar: the product's proxy, an application that calls others and answers them, and what interception
-//! does between the two. All that the application and the wire see is judged at once.
+//! A pod with a sidecar: the real proxy, an application that calls and serves other pods, and the traffic interception
+//! between the two. Everything seen by the application or on the wire is checked immediately.
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -32,30 +32,31 @@ use crate::machine;
 use crate::server::API_PORT;
 use crate::sim::{Exit, TcpStream};
 
-/// Each has a Service of its name. They share a namespace, so only an endpoint's own identity tells them apart.
+/// The service accounts, each with a Service of the same name. They share a namespace, so only an endpoint's own
+/// identity distinguishes them.
 pub const ACCOUNTS: [&str; 2] = ["web", "bank"];
 pub const APPLICATION_PORT: u16 = 8_080;
 const INBOUND_PORT: u16 = 15_006;
-/// Between two calls of a pod, at most.
+/// Maximum think time between two calls of a pod.
 const THINK_MS: u64 = 800;
-/// Of a caller.
+/// Timeout of a call.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
-/// Between two looks at a certificate, and two tries of the stranger.
+/// Interval between certificate checks, and between attempts of a plaintext client.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// What is left of a minute's certificate at the least while nothing is wrong: it is renewed at half, and servers would end
-/// its stream only at two thirds.
+/// Minimum remaining lifetime of a one-minute certificate when there are no faults. It is renewed at half of its
+/// lifetime, whereas servers would close its stream only at two thirds.
 const MIN_REMAINING_LIFETIME: Duration = Duration::from_secs(25);
 const PIPE_BYTES: usize = 16 << 10;
 
-/// What all pods of a world share.
+/// Checker state that all pods of a simulation share.
 #[derive(Default)]
 pub struct Monitor {
     pub record: Record,
-    /// Nothing is wrong: every call must succeed.
+    /// True while there are no faults, so that every call must succeed.
     pub fault_free: Cell<bool>,
-    /// Who has no identity may still get through.
+    /// True while plaintext requests are still allowed.
     pub permissive: Cell<bool>,
-    /// Requests of such that did.
+    /// Number of plaintext requests that reached an application.
     pub plaintext: Cell<u64>,
     pub succeeded: Cell<u64>,
     pub handshakes: Cell<u64>,
@@ -82,7 +83,8 @@ fn identity(account: &str) -> String {
     format!("spiffe://cluster.local/ns/{NAMESPACE}/sa/{account}")
 }
 
-/// Status and body of the answer. Everybody claims to be somebody else.
+/// Sends a request and returns the response's status line and body. Every request carries a forged
+/// `x-forwarded-client-cert` header.
 async fn call(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     caller: Option<&str>,
@@ -102,21 +104,21 @@ async fn call(
     Ok(format!("{} {body}", head.first_line))
 }
 
-/// Somebody without a proxy, who tries every pod in turn.
+/// A plaintext client without a sidecar, which tries every pod in turn.
 pub async fn plaintext_client(pods: Vec<IpAddr>) -> Exit {
     for address in pods.into_iter().cycle() {
         let attempt = async {
             let stream = TcpStream::connect(SocketAddr::new(address, INBOUND_PORT)).await?;
             call(stream, None, ACCOUNTS[0]).await
         };
-        // If he gets through, the application tells.
+        // If the request gets through, the application reports it.
         let _ = timeout(CALL_TIMEOUT, attempt).await;
         sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
 
-/// Somebody without a proxy, who keeps his connection to a pod for as long as he is answered.
+/// A plaintext client without a sidecar, which keeps its connection to a pod open for as long as it gets responses.
 pub async fn persistent_plaintext_client(pod: IpAddr) -> Exit {
     loop {
         let connected = TcpStream::connect(SocketAddr::new(pod, INBOUND_PORT));
@@ -242,7 +244,7 @@ impl Pod {
     }
 }
 
-/// The network as a sidecar has it.
+/// The network of a sidecar, with traffic interception.
 struct Intercepted {
     pod: Pod,
     outside: SimulatedNet,
@@ -274,7 +276,7 @@ impl Net for Intercepted {
         }
         Box::pin(async move {
             let (own, other) = tokio::io::duplex(PIPE_BYTES);
-            // What the proxy passes on to its application has a source of its own.
+            // Connections from the proxy to its own application have a distinct source address.
             if options.source.is_some() {
                 spawn_local(self.pod.clone().serve_application(other));
             } else {
@@ -290,7 +292,7 @@ impl Net for Intercepted {
     }
 }
 
-/// The application's calls, as they arrive at its proxy.
+/// A listener that yields the application's outbound calls as its proxy receives them.
 struct Calls {
     pod: Pod,
     random: RefCell<ChaCha8Rng>,

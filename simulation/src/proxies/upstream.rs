@@ -1,4 +1,5 @@
-//! Upstreams, whose mood the world decides: HTTP/1.1 on one port, HTTP/2 on another.
+//! Simulated upstreams with fault behaviours that the simulation controls. They serve HTTP/1.1 on one port and HTTP/2
+//! on another.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -21,33 +22,33 @@ use crate::sim::{Exit, TcpListener, TcpStream};
 
 pub const HTTP1_PORT: u16 = 8080;
 pub const HTTP2_PORT: u16 = 8081;
-/// A proxy that is gone without a word is noticed.
+/// HTTP/2 keep-alive interval, which detects a proxy that vanished without closing its connection.
 const KEEP_ALIVE: Duration = Duration::from_secs(1);
 
 pub fn name_of(upstream: usize) -> String {
     format!("upstream-{}", upstream + 1)
 }
 
-/// What an upstream does with requests.
+/// How an upstream responds to requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Behavior {
     Healthy,
-    /// Answers with this status.
+    /// Responds with this status.
     Failing(u16),
-    /// Never answers.
+    /// Never responds.
     Stalling,
     Slow {
         milliseconds: u64,
     },
-    /// Well and failing by turns.
+    /// Alternates between healthy and failing.
     Flapping {
         period_ms: u64,
     },
-    /// Closes the connection, or resets the stream, instead of answering.
+    /// Closes the connection, or resets the stream, instead of responding.
     Closing,
-    /// Answers half and closes.
+    /// Sends half of the response and then closes the connection.
     Truncating,
-    /// Answers half and says no more.
+    /// Sends half of the response and then stalls.
     StallingMidBody,
 }
 
@@ -58,7 +59,7 @@ pub struct Upstream {
     pub record: Record,
 }
 
-/// How an answer goes on after what is said of it.
+/// What happens after the body, or part of it, has been sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum BodyEnd {
     Complete,
@@ -66,7 +67,7 @@ enum BodyEnd {
     Stall,
 }
 
-/// What is answered.
+/// The response that an upstream sends.
 struct PlannedResponse {
     status: u16,
     body: String,
@@ -93,7 +94,8 @@ impl Upstream {
         }
     }
 
-    /// None closes, or says nothing, without an answer.
+    /// Returns the response for the current behaviour, or `None` to close the connection without one. A stalling
+    /// upstream never returns.
     async fn respond(&self, index: usize) -> Option<PlannedResponse> {
         let color = color_of(self.number);
         let full = |status| {
@@ -122,7 +124,7 @@ impl Upstream {
         }
     }
 
-    /// Notes a request that has arrived whole; its place in the record.
+    /// Records a request that has arrived completely, and returns its index in the record.
     fn arrived<'a>(&self, path: &str, header: impl Fn(&str) -> Option<&'a str>) -> usize {
         let main = path.starts_with("/main/");
         let number = |name: &str| header(name)?.parse().ok();
@@ -170,7 +172,7 @@ async fn serve_http1(upstream: Upstream, stream: TcpStream) -> std::io::Result<(
         let planned = tokio::select! {
             biased;
             planned = upstream.respond(index) => planned,
-            // The proxy has had enough of it.
+            // The proxy has abandoned the request.
             () = reader.closed() => return Ok(()),
         };
         let Some(PlannedResponse { status, body, end }) = planned else {
@@ -194,7 +196,7 @@ async fn serve_http1(upstream: Upstream, stream: TcpStream) -> std::io::Result<(
     Ok(())
 }
 
-/// A body in pieces, and what comes after them.
+/// A response body made of chunks, followed by a normal end, an error or a stall.
 struct ChunkedBody {
     left: VecDeque<Bytes>,
     then: BodyEnd,
@@ -224,7 +226,7 @@ impl Body for ChunkedBody {
             (Some(chunk), _) => Poll::Ready(Some(Ok(Frame::data(chunk)))),
             (None, BodyEnd::Complete) => Poll::Ready(None),
             (None, BodyEnd::Abort) => Poll::Ready(Some(Err(ResponseError::Truncated))),
-            // Nobody waits for more: the proxy resets the stream.
+            // No waker is needed, because the proxy eventually resets the stream.
             (None, BodyEnd::Stall) => Poll::Pending,
         }
     }
@@ -241,7 +243,7 @@ async fn serve_http2(upstream: Upstream, stream: TcpStream) {
         .keep_alive_timeout(KEEP_ALIVE)
         .serve_connection(TokioIo::new(stream), service)
         .await;
-    // Of a connection that breaks nothing is left to be said.
+    // Connection errors are expected and ignored.
     let _: Result<(), hyper::Error> = served;
 }
 

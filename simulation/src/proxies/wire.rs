@@ -1,14 +1,14 @@
-//! As much of HTTP/1.1 as clients and upstreams of a world need: written by hand, so that they may also do
-//! what a library would not let them.
+//! A minimal HTTP/1.1 reader for the simulated clients and upstreams. It is handwritten so that they can misbehave in
+//! ways that a library would prevent.
 
 use std::io;
 
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-/// A head larger than this is nobody's in these worlds.
+/// Maximum size of a message head. No legitimate message in the simulation is larger.
 const MAX_HEAD_BYTES: usize = 16 << 10;
 
-/// A message's head, and what of its body came with it.
+/// The start line and headers of a message.
 pub struct Head {
     pub first_line: String,
     headers: Vec<(String, String)>,
@@ -43,22 +43,22 @@ impl<S: AsyncRead + Unpin> Reader<S> {
         }
     }
 
-    /// Bytes that came and belong to nothing yet.
+    /// Returns the number of buffered bytes that have not been consumed by a message.
     pub fn surplus(&self) -> usize {
         self.buffer.len()
     }
 
-    /// Completes when the other side has closed, or failed.
+    /// Waits until the peer closes the connection or it fails.
     pub async fn closed(&mut self) {
         while matches!(self.fill().await, Ok(true)) {}
     }
 
-    /// False at the end of the stream.
+    /// Reads more bytes into the buffer. Returns false at the end of the stream.
     pub async fn fill(&mut self) -> io::Result<bool> {
         Ok(self.stream.read_buf(&mut self.buffer).await? > 0)
     }
 
-    /// The next head; none when the stream ends before one has begun.
+    /// Reads the next message head. Returns `None` if the stream ends before one starts.
     pub async fn head(&mut self) -> io::Result<Option<Head>> {
         let end = loop {
             if let Some(end) = end_of(&self.buffer) {
@@ -90,7 +90,7 @@ impl<S: AsyncRead + Unpin> Reader<S> {
         }))
     }
 
-    /// The body that a head announces by its length.
+    /// Reads the body whose length the `content-length` header specifies.
     pub async fn body(&mut self, head: &Head) -> io::Result<String> {
         let length = head.number("content-length").unwrap_or_default() as usize;
         while self.buffer.len() < length {

@@ -1,9 +1,9 @@
-//! Who writes the cluster's objects, as its users and controllers do: through the API of any server that answers, one
-//! after the other in the order in which the world wants them.
+//! The client that writes the cluster's objects on behalf of users and controllers. It writes them sequentially, in
+//! queue order, through the API of any responsive server.
 //!
-//! Each write is a compare-and-swap, of the object's revision or of its absence, and nobody else writes. So a write
-//! whose outcome nobody told is simply written again: either that takes effect, and the first never can, or it is
-//! refused, and then the object has to be what was to be written.
+//! Each write is a compare-and-swap on the object's revision or its absence, and there is no other writer. A write with
+//! an unknown outcome can therefore simply be retried. Either the retry takes effect and the first attempt never can,
+//! or it conflicts and the object must already have the desired content.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -24,21 +24,21 @@ use crate::machine::name;
 use crate::sim::Exit;
 
 pub const HOST: &str = "writer";
-/// Without an answer for so long it asks another server.
+/// Request timeout, after which the writer fails over to another server.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(1_000);
 const RETRY_BACKOFF_MS: u64 = 20;
-/// Tells the writes of one object apart.
+/// Annotation that distinguishes successive writes of one object.
 const SEQUENCE_ANNOTATION: &str = "simulation/write";
 
-/// An object as it is to be.
+/// A queued write: the desired state of an object.
 #[derive(Clone)]
 pub struct PendingWrite {
     pub object: Value,
-    /// The version of a route that comes into being by it; its time is when it is first sent.
+    /// The route version that this write introduces. Its start time is when the write is first sent.
     pub version: Option<Version>,
-    /// Only its status is written.
+    /// If true, only the status subresource is written.
     pub status: bool,
-    /// It is deleted, and never written again.
+    /// If true, the object is deleted. It is never written again.
     pub delete: bool,
 }
 
@@ -53,7 +53,7 @@ impl From<Value> for PendingWrite {
     }
 }
 
-/// Shared by the world, which orders, and the writer.
+/// The queue of writes, shared between the simulation driver and the writer.
 #[derive(Clone, Default)]
 pub struct WriteQueue {
     inner: Arc<Mutex<Inner>>,
@@ -64,7 +64,7 @@ pub struct WriteQueue {
 struct Inner {
     waiting: VecDeque<PendingWrite>,
     sequence: u64,
-    /// Revisions of the objects as they were acknowledged, by storage key.
+    /// The revision of each object's latest acknowledged write, by storage key.
     written: BTreeMap<String, u64>,
 }
 
@@ -87,17 +87,17 @@ impl WriteQueue {
         self.enqueued.notify_one();
     }
 
-    /// Those that are not acknowledged yet.
+    /// Returns the number of writes that are not acknowledged yet.
     pub fn waiting(&self) -> usize {
         self.lock().waiting.len()
     }
 
-    /// The revision of each object's newest acknowledged write, by storage key.
+    /// Returns the revision of each object's latest acknowledged write, by storage key.
     pub fn written(&self) -> BTreeMap<String, u64> {
         self.lock().written.clone()
     }
 
-    /// The oldest; it stays until it is finished.
+    /// Waits for the oldest write, which stays in the queue until it is finished.
     async fn first(&self) -> PendingWrite {
         loop {
             let first = self.lock().waiting.front().cloned();
@@ -153,7 +153,7 @@ pub async fn run(writer: Writer) -> Exit {
     }
 }
 
-/// Where objects of a kind are, and this one.
+/// Returns the API paths of the object's collection and of the object itself.
 fn paths(kind: &Kind, object: &Value) -> (String, String) {
     let group = match kind.group() {
         "" => format!("/api/{}", kind.version()),
@@ -171,13 +171,13 @@ fn paths(kind: &Kind, object: &Value) -> (String, String) {
     (all, one)
 }
 
-/// The first place where `there` lacks something of `wanted`; it may have more.
+/// Describes the first field of `wanted` that is missing or different in `actual`. Additional fields are ignored.
 fn first_mismatch(wanted: &Value, actual: &Value, field_path: &str) -> Option<String> {
     match (wanted, actual) {
         (Value::Object(wanted), Value::Object(actual)) => {
             wanted.iter().find_map(|(name, value)| {
                 let found = actual.get(name).unwrap_or(&Value::Null);
-                // What a Secret is given so, it has as `data`.
+                // The API converts a Secret's `stringData` to `data`.
                 first_mismatch(value, found, &format!("{field_path}.{name}"))
                     .filter(|_| name != "stringData")
             })
@@ -195,7 +195,7 @@ fn first_mismatch(wanted: &Value, actual: &Value, field_path: &str) -> Option<St
 }
 
 impl WriterState {
-    /// The revision that the object has then; `None` when it was refused, or is gone.
+    /// Performs a write and returns the object's new revision, or `None` if the write was rejected or was a deletion.
     async fn write(&mut self, pending: &PendingWrite, kind: &Kind, key: &str) -> Option<u64> {
         let record = self.writer.record.clone();
         if let Some(version) = &pending.version {
@@ -278,7 +278,7 @@ impl WriterState {
         }
     }
 
-    /// What an object is now.
+    /// Returns the current state of an object.
     async fn read(&mut self, path: &str) -> Value {
         loop {
             if let Some((_, response)) = self.send("GET", path, None).await {
@@ -287,7 +287,7 @@ impl WriterState {
         }
     }
 
-    /// An answer that decides something; without one, the next server is asked next.
+    /// Sends a request and returns a definite response. Otherwise, fails over to the next server and returns `None`.
     async fn send(
         &mut self,
         method: &str,

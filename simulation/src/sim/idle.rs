@@ -1,4 +1,4 @@
-//! When a machine has done all that it can: its runtime then waits on a futex, until its next timer is due.
+//! Idle detection. A host is idle when its runtime waits on a futex for its next timer.
 
 use std::cell::RefCell;
 use std::ffi::{c_int, c_long};
@@ -24,7 +24,7 @@ thread_local! {
     };
 }
 
-/// Ready when nothing else is.
+/// A future that completes when the runtime has no other work.
 struct Idle;
 
 impl Future for Idle {
@@ -41,7 +41,7 @@ impl Future for Idle {
     }
 }
 
-/// Runs all that can run now; when the next timer is due.
+/// Runs a host's tasks until they are idle, and returns the time at which the next timer is due.
 pub fn run(runtime: &Runtime, tasks: &LocalSet) -> u64 {
     STATE.with_borrow_mut(|state| {
         state.running = true;
@@ -54,18 +54,19 @@ pub fn run(runtime: &Runtime, tasks: &LocalSet) -> u64 {
     })
 }
 
-/// A runtime without timers waits until somebody else wakes it, whatever the kernel says.
+/// Keeps a timer registered. Without one, the runtime would park until it is woken, and would ignore the simulated
+/// futex timeout.
 pub async fn keep_a_timer() {
     loop {
         tokio::time::sleep(Duration::from_secs(3_600)).await;
     }
 }
 
-/// The kernel's futex call: `None` where it is the kernel's to answer. A machine's runtime that waits is told that the
-/// time has passed; it has not, and the machine stops for now.
+/// Intercepts a futex call, or returns `None` if the kernel should handle it. A wait by a host's runtime returns a
+/// timeout immediately, without advancing time, and the host yields to the simulator.
 ///
 /// # Safety
-/// `until` is null or points to a time, as for the kernel.
+/// `until` must be null or point to a valid `timespec`.
 pub unsafe fn wait(operation: c_int, until: *const libc::timespec) -> Option<c_long> {
     let operation = operation & !(libc::FUTEX_PRIVATE_FLAG | libc::FUTEX_CLOCK_REALTIME);
     if operation != libc::FUTEX_WAIT_BITSET && operation != libc::FUTEX_WAIT {
@@ -76,14 +77,14 @@ pub unsafe fn wait(operation: c_int, until: *const libc::timespec) -> Option<c_l
         if !state.running {
             return None;
         }
-        // SAFETY: promised by the caller.
+        // SAFETY: the caller guarantees that `until` is null or valid.
         let until = unsafe { until.as_ref() };
         state.due_ns = until.map_or(u64::MAX, determinism::elapsed_at);
         state.idle = true;
         state.waker.take()
     });
     waker.ok()??.wake();
-    // SAFETY: the calling thread's own errno.
+    // SAFETY: the pointer refers to the calling thread's own `errno`.
     unsafe { *libc::__errno_location() = libc::ETIMEDOUT };
     Some(-1)
 }

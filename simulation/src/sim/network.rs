@@ -1,7 +1,7 @@
-//! The network between the machines: links that are slow, lossy or cut, and what is on its way on them.
+//! The simulated network: slow, lossy or partitioned links, and the messages in flight on them.
 //!
-//! Connections behave as TCP's: in order, and what is lost is sent again. So a cut link is one on which things take until
-//! its repair.
+//! Connections behave like TCP: data arrives in order, and lost segments are retransmitted. A partitioned link
+//! therefore delays messages until it is repaired.
 
 use std::cell::RefCell;
 use std::cmp::Reverse;
@@ -17,18 +17,18 @@ use super::NetworkConfig;
 use super::tcp::{Connection, Port};
 use crate::determinism;
 
-/// No message is faster.
+/// Minimum latency of a message.
 const LATENCY_NS: u64 = 200_000;
-/// What arrives in the same so many nanoseconds is there at once: a machine then wakes up once for it.
+/// Arrival times are rounded up to this granularity, so that a host wakes once for several messages.
 const ARRIVAL_GRANULARITY_NS: u64 = 500_000;
-/// After this a lost segment is sent again: Linux' shortest.
+/// Retransmission timeout of a lost segment. It equals the minimum in Linux.
 pub const RETRANSMIT_TIMEOUT: Duration = Duration::from_millis(200);
 
 thread_local! {
     static NETWORK: RefCell<Network> = RefCell::new(Network::default());
 }
 
-/// Whoever is woken by it is woken after it.
+/// Calls `act` with the network. Tasks that it wakes are woken after the network is released.
 pub fn with<R>(act: impl FnOnce(&mut Network) -> R) -> R {
     let (result, woken) = NETWORK.with_borrow_mut(|network| {
         let result = act(network);
@@ -38,22 +38,22 @@ pub fn with<R>(act: impl FnOnce(&mut Network) -> R) -> R {
     result
 }
 
-/// Something about a connection that is on its way.
+/// A packet in flight on a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Event {
     pub connection: u64,
-    /// Who sent it: 0 who called, 1 who was called.
+    /// The sender: 0 for the client and 1 for the server.
     pub side: usize,
     pub packet: Packet,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Packet {
-    /// The oldest segment that has not arrived.
+    /// The oldest data segment that has not arrived yet.
     Segment,
-    /// There is room again for who waits with more.
+    /// A window update, which unblocks a waiting writer.
     WindowUpdate,
-    /// Nobody reads what was sent.
+    /// The receiver has closed its end, so the data is not read.
     Reset,
     Syn,
     SynAck {
@@ -65,7 +65,7 @@ pub struct Machine {
     name: String,
     powered: bool,
     due_ns: u64,
-    /// Of those that are due at once, the lowest goes first.
+    /// Random tie-breaker among hosts that are due at the same time. The lowest runs first.
     tie_breaker: u16,
     pub ports: BTreeMap<u16, Port>,
 }
@@ -78,24 +78,24 @@ pub struct Link {
 
 #[derive(Default)]
 pub struct Network {
-    /// The machine that runs now.
+    /// The host that is currently running.
     pub current: usize,
     pub machines: Vec<Machine>,
     pub connections: BTreeMap<u64, Connection>,
-    /// Connections since ever.
+    /// Total number of connections ever opened.
     pub connections_opened: u64,
     random: Option<ChaCha8Rng>,
     latency_ns: u64,
-    /// Those with which something is the matter, or was.
+    /// The links that have or have had a fault. All others use the defaults.
     links: BTreeMap<(usize, usize), Link>,
     events: BinaryHeap<Reverse<(u64, u64, Event)>>,
     number: u64,
-    /// What a cut link or a machine without power holds up.
+    /// Packets that are held back by a partition or a powered-off host.
     waiting: Vec<Event>,
     woken: Vec<Waker>,
 }
 
-/// The address of a machine.
+/// Returns the IP address of a host.
 pub fn lookup(name: &str) -> IpAddr {
     address(with(|network| network.machine(name)))
 }
@@ -105,7 +105,7 @@ pub fn address(machine: usize) -> IpAddr {
     Ipv4Addr::new(192, 168, high, low).into()
 }
 
-/// The machine that has an address.
+/// Returns the host that has an IP address.
 pub fn machine_at(address: IpAddr) -> Option<usize> {
     let IpAddr::V4(address) = address else {
         return None;
@@ -130,7 +130,7 @@ impl Network {
         self.random.get_or_insert_with(default_random)
     }
 
-    /// The machine of that name, which has its address from when it is first named.
+    /// Returns the index of the host with this name, and allocates an address on first use.
     pub fn machine(&mut self, name: &str) -> usize {
         let known = self.machines.iter().position(|it| it.name == name);
         known.unwrap_or_else(|| {
@@ -154,7 +154,7 @@ impl Network {
         })
     }
 
-    /// The next moment at which something happens, and the machine that runs then, if it is one.
+    /// Returns the time of the next event, and the host to run unless the event is a packet arrival.
     pub fn next(&self) -> (u64, Option<usize>) {
         let event = self.events.peek();
         let event_ns = event.map_or(u64::MAX, |Reverse((at_ns, ..))| *at_ns);
@@ -166,12 +166,12 @@ impl Network {
         }
     }
 
-    /// The machine has something to do now.
+    /// Schedules a host to run immediately.
     pub fn schedule_now(&mut self, machine: usize) {
         self.schedule_host(machine, determinism::elapsed_ns());
     }
 
-    /// The machine has nothing to do until then.
+    /// Schedules a host to run at `due_ns`.
     pub fn schedule_host(&mut self, machine: usize, due_ns: u64) {
         let tie_breaker = self.random().random();
         let machine = &mut self.machines[machine];
@@ -197,7 +197,7 @@ impl Network {
         }
     }
 
-    /// What was held up is on its way again.
+    /// Reschedules the packets that were held back.
     pub fn resume(&mut self) {
         for event in std::mem::take(&mut self.waiting) {
             self.schedule(determinism::elapsed_ns(), event);
@@ -209,13 +209,14 @@ impl Network {
         self.events.push(Reverse((at_ns, self.number, event)));
     }
 
-    /// From whom to whom an event goes.
+    /// Returns the source and destination hosts of a packet.
     fn path(&self, event: &Event) -> Option<(usize, usize)> {
         let machines = self.connections.get(&event.connection)?.machines;
         Some((machines[event.side], machines[1 - event.side]))
     }
 
-    /// When it will be there: most messages are quick, and few take as long as the link lets them.
+    /// Sends a packet and returns its arrival time. Most packets are fast, and a few approach the link's maximum
+    /// latency.
     pub fn send(&mut self, not_before_ns: u64, event: Event) -> u64 {
         let link = self.path(&event).and_then(|path| self.links.get(&path));
         let slowest_ns = link.map_or(self.latency_ns, |link| link.latency_ns);
@@ -229,7 +230,7 @@ impl Network {
         at_ns
     }
 
-    /// The next event arrives, if it can.
+    /// Delivers the next packet, unless it is held back or lost.
     pub fn deliver_next(&mut self) {
         let Some(Reverse((now_ns, _, event))) = self.events.pop() else {
             return;
@@ -244,7 +245,7 @@ impl Network {
             return;
         }
         let lost = loss > 0.0 && self.random().random_bool(loss);
-        // What follows a lost segment waits for it.
+        // Packets that follow a lost segment wait for its retransmission.
         match self.delay(
             &event,
             if lost {

@@ -1,4 +1,4 @@
-//! TCP between the machines, as programs see it.
+//! Simulated TCP sockets on top of the simulated network.
 
 use std::collections::VecDeque;
 use std::io;
@@ -12,39 +12,39 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use super::network::{Event, Network, Packet, address, machine_at, with};
 use crate::determinism;
 
-/// What is sent and not read yet, at most.
+/// Maximum number of bytes that are sent but not yet read.
 const WINDOW_BYTES: usize = 256 << 10;
-/// Callers' ports.
+/// The ephemeral port range.
 const FIRST_PORT: u64 = 32_768;
 const PORTS: u64 = 28_000;
 
-/// What is said in one moment travels together.
+/// A TCP segment. Data written at the same instant is coalesced into one.
 #[derive(Default)]
 struct Segment {
     bytes: BytesMut,
-    /// Nothing comes after it.
+    /// True if this segment carries the FIN.
     last: bool,
 }
 
 /// One direction of a connection.
 #[derive(Default)]
 struct Pipe {
-    /// Sent and not arrived.
+    /// Segments that are sent but have not arrived.
     in_flight: VecDeque<Segment>,
-    /// The last of them was sent, and arrives, then.
+    /// Send time and arrival time of the latest segment.
     sent_ns: u64,
     arrives_ns: u64,
-    /// Nothing arrives before.
+    /// Nothing arrives before this time, because a retransmission is pending.
     delayed_ns: u64,
     arrived: VecDeque<Bytes>,
-    /// Sent and not read.
+    /// Number of bytes that are sent but not yet read.
     bytes: usize,
     reader: Option<Waker>,
     writer: Option<Waker>,
-    /// The end was sent, and has arrived.
+    /// Whether the FIN has been sent, and whether it has arrived.
     fin_sent: bool,
     fin_received: bool,
-    /// Nobody reads, or writes, any more.
+    /// Whether the reading end and the writing end have been closed.
     reader_closed: bool,
     writer_closed: bool,
     reset: bool,
@@ -58,16 +58,16 @@ enum ConnectionState {
 }
 
 pub struct Connection {
-    /// Who called, and who was called.
+    /// The client host and the server host.
     pub machines: [usize; 2],
     port: u16,
     state: ConnectionState,
     connect_waker: Option<Waker>,
-    /// What each of them says.
+    /// The outgoing data of the client and of the server.
     pipes: [Pipe; 2],
 }
 
-/// Where a program listens.
+/// A listening port and its accept queue.
 #[derive(Default)]
 pub struct Port {
     backlog: VecDeque<u64>,
@@ -75,7 +75,8 @@ pub struct Port {
 }
 
 impl Network {
-    /// Lets nothing that this side of the connection says arrive before then, or whatever was said before.
+    /// Delays this direction of a connection until at least `until_ns`, and returns the resulting earliest arrival
+    /// time.
     pub fn delay(&mut self, event: &Event, until_ns: u64) -> u64 {
         let Some(connection) = self.connections.get_mut(&event.connection) else {
             return 0;
@@ -108,7 +109,7 @@ impl Network {
         self.send(0, event);
     }
 
-    /// Sends a piece, or the end.
+    /// Sends data, or the FIN if `last` is true.
     fn send_data(&mut self, id: u64, side: usize, bytes: &[u8], last: bool) {
         let Some(connection) = self.connections.get_mut(&id) else {
             return;
@@ -141,7 +142,7 @@ impl Network {
         }
     }
 
-    /// It is there.
+    /// Handles a packet that has arrived at its destination.
     pub fn arrive(&mut self, event: Event) {
         let (id, side) = (event.connection, event.side);
         let Some(connection) = self.connections.get_mut(&id) else {
@@ -201,7 +202,7 @@ impl Network {
         }
     }
 
-    /// One of both does not use the connection any more. A machine without power does not say so.
+    /// Closes one end of a connection. A powered-off host sends no FIN.
     fn close(&mut self, id: u64, side: usize) {
         let Some(connection) = self.connections.get_mut(&id) else {
             return;
@@ -222,7 +223,7 @@ impl Network {
     }
 }
 
-/// A machine and a port on it.
+/// A value that resolves to a host and a port.
 pub trait Address {
     fn resolve(self) -> Option<(usize, u16)>;
 }
@@ -239,7 +240,7 @@ impl Address for (String, u16) {
     }
 }
 
-/// `name:port`.
+/// Resolves a string of the form `name:port`.
 impl Address for String {
     fn resolve(self) -> Option<(usize, u16)> {
         let (name, port) = self.rsplit_once(':')?;
@@ -379,7 +380,7 @@ pub struct TcpListener {
 }
 
 impl TcpListener {
-    /// On all addresses of the machine that runs now.
+    /// Listens on all addresses of the currently running host.
     pub fn bind(port: u16) -> io::Result<TcpListener> {
         with(|network| {
             let machine = network.current;

@@ -1,7 +1,7 @@
-//! Kubernetes' API at work on three real servers, with data on this disk: what writes, lists, watches and discovery cost over
-//! TLS, and what the servers hold.
+//! API server benchmark: the cost of writes, lists, watches and discovery over TLS, and memory usage, on three real
+//! servers with on-disk storage.
 //!
-//! Servers and clients share the machine's cores. Processor time is that of the servers alone.
+//! Servers and clients share the host's cores. CPU time covers the servers only.
 
 mod watchers;
 
@@ -19,28 +19,28 @@ use crate::{mesh, release, until_interrupted};
 
 #[derive(clap::Args)]
 pub struct Options {
-    /// Clients that create objects, each of which waits for one answer before it asks again.
+    /// Number of clients that create objects, each with one request in flight.
     #[arg(long, default_value_t = 32, value_parser = clap::value_parser!(u16).range(1..=1000))]
     clients: u16,
-    /// How long each measurement of creates takes.
+    /// Duration of each create measurement, in seconds.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..))]
     seconds: u64,
-    /// Measurements of each sort; their median counts, and of processor time their mean.
+    /// Number of rounds per measurement. Reports the median, or the mean for CPU time.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..))]
     rounds: u16,
-    /// Objects that are listed.
+    /// Number of objects in the list measurements.
     #[arg(long, default_value_t = 5_000)]
     listed: usize,
-    /// Clients that watch the same objects, each on a connection of its own.
+    /// Number of clients that watch the same objects, each on its own connection.
     #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u16).range(1..=10_000))]
     watchers: u16,
-    /// Events that each of them hears of, one after the other. With less than a hundred, the slowest alone would be the p99.
+    /// Number of events sent to the watchers in sequence. With fewer than 100, p99 equals the maximum.
     #[arg(long, default_value_t = 500, value_parser = clap::value_parser!(u16).range(1..))]
     events: u16,
-    /// Objects that are there when memory is measured.
+    /// Number of stored objects when memory is measured.
     #[arg(long, default_value_t = 100_000)]
     objects: usize,
-    /// Where the data directories are made; on the disk that is to be measured.
+    /// Parent of the data directories. Choose one on the disk to be measured.
     #[arg(long, default_value = "/var/tmp")]
     directory: PathBuf,
     /// Print JSON instead of a table.
@@ -48,11 +48,11 @@ pub struct Options {
     json: bool,
 }
 
-/// What `kubectl get` asks for.
+/// The `Accept` header that `kubectl get` sends.
 const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io";
-/// Objects on a page of `kubectl get`.
+/// Page size of `kubectl get`.
 const PAGE: usize = 500;
-/// What clients read before anything else, and in which form.
+/// Discovery and OpenAPI documents that clients fetch on startup: label, path and `Accept` header.
 const DOCUMENTS: [(&str, &str, &str); 4] = [
     (
         "discovery, all groups at once",
@@ -63,7 +63,7 @@ const DOCUMENTS: [(&str, &str, &str); 4] = [
     ("OpenAPI v3 of a group", "/openapi/v3/apis/apps/v1", JSON),
     ("OpenAPI v2", "/openapi/v2", JSON),
 ];
-/// Lists, and documents, that are measured together.
+/// Number of list requests per measurement. `DOCUMENT_READS` is the number of document requests.
 const LISTS: u32 = 5;
 const DOCUMENT_READS: u32 = 100;
 
@@ -76,7 +76,7 @@ pub async fn run(options: Options) -> anyhow::Result<()> {
 }
 
 async fn measure_all(options: &Options) -> anyhow::Result<Vec<Metric>> {
-    // The servers inherit it.
+    // The servers inherit the raised open file limit.
     watchers::allow_connections(options.watchers)?;
     let data = tempfile::Builder::new()
         .prefix("bench-api-")
@@ -88,7 +88,7 @@ async fn measure_all(options: &Options) -> anyhow::Result<Vec<Metric>> {
 
     let mut metrics = creates(options, &mut load).await?;
     eprintln!("bench: {} objects after creates", load.objects);
-    // What the store still has to compact is no cost of lists.
+    // Wait for storage compaction to finish, so that its cost is not attributed to lists.
     load.plane.settle().await?;
     metrics.extend(lists(options, &load).await?);
     for (label, path, accept) in DOCUMENTS {
@@ -123,7 +123,7 @@ async fn creates(options: &Options, load: &mut Load) -> anyhow::Result<Vec<Metri
     let of = |part: fn(&Cost) -> f64| median(costs.iter().map(part).collect());
     let millis = |millis: f64| Duration::from_secs_f64(millis / 1e3);
     let label = format!("a create by {} clients", options.clients);
-    // Not the median, which could miss the store's compactions.
+    // Use the mean, because the median could exclude storage compactions.
     let sum = |part: fn(&Cost) -> f64| costs.iter().map(part).sum::<f64>();
     let cpu = millis(sum(|it| it.cpu_us * it.per_second) / sum(|it| it.per_second) / 1e3);
     Ok(vec![

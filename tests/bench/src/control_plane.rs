@@ -1,4 +1,4 @@
-//! Real servers, as processes that join each other.
+//! A control plane of real `trireme server` processes for benchmarks.
 
 use std::fs::File;
 use std::net::Ipv4Addr;
@@ -14,18 +14,18 @@ use trireme_client::{Client, ClientConfig, client_config};
 
 use crate::process::Process;
 
-/// How long anything that has to come may take.
+/// Timeout for any awaited condition.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// Between looks at a condition.
+/// Interval between checks of a condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Servers are settled when what they use in a window of this length stays the same.
+/// The servers are considered idle once their CPU usage is stable across windows of this length.
 const WINDOW: Duration = Duration::from_secs(2);
-/// "The same", as a share of the window before.
+/// Largest relative change from the previous window that counts as stable.
 const STABLE_TOLERANCE: f64 = 0.2;
-/// And this much is nothing: 2 % of a core.
+/// CPU usage that always counts as idle: 2 % of a core.
 const IDLE_THRESHOLD: f64 = 0.02;
 
-/// Where a server listens, at every address.
+/// Ports on which a server listens, on all addresses.
 #[derive(Clone, Copy, Debug)]
 pub struct Ports {
     pub api: u16,
@@ -34,16 +34,16 @@ pub struct Ports {
 
 pub struct ControlPlane {
     pub client: Client,
-    /// host:port of each server.
+    /// `host:port` of each server.
     pub addresses: Vec<String>,
     pub ca_pem: String,
-    /// An administrator's.
+    /// TLS configuration with administrator credentials.
     pub tls: rustls::ClientConfig,
     servers: Vec<Process>,
 }
 
 impl ControlPlane {
-    /// Starts a server for each of `ports`; returns when all are healthy voters.
+    /// Starts one server per entry in `ports` and waits until all are healthy voters.
     pub async fn start(
         binary: &Path,
         directory: &Path,
@@ -120,7 +120,7 @@ impl ControlPlane {
         }
     }
 
-    /// host:port of the server that leads.
+    /// Returns the `host:port` of the leader.
     pub async fn leader(&self) -> anyhow::Result<String> {
         let deadline = Instant::now() + TIMEOUT;
         loop {
@@ -136,18 +136,17 @@ impl ControlPlane {
         }
     }
 
-    /// Memory of each server.
+    /// Returns the RSS of each server.
     pub fn resident_bytes(&self) -> anyhow::Result<Vec<u64>> {
         self.servers.iter().map(Process::resident_bytes).collect()
     }
 
-    /// Time on a core so far of all servers, nanoseconds.
+    /// Returns the total CPU time of all servers, in nanoseconds.
     pub fn cpu_nanos(&self) -> anyhow::Result<u64> {
         self.servers.iter().map(Process::cpu_nanos).sum()
     }
 
-    /// Waits until the servers do the same from one window to the next; what they then use, nanoseconds of a core a
-    /// second.
+    /// Waits until the servers' CPU usage is stable. Returns that idle usage in CPU nanoseconds per second.
     pub async fn settle(&self) -> anyhow::Result<f64> {
         let deadline = Instant::now() + TIMEOUT;
         let mut before = f64::INFINITY;
@@ -189,16 +188,16 @@ async fn wait_for_file(file: &Path, server: &mut Process, log: &PathBuf) -> anyh
     Ok(())
 }
 
-/// A client of servers that somebody else started, with the rights of a kubeconfig.
+/// Returns a client for already running servers, with the credentials in a kubeconfig.
 ///
 /// # Errors
-/// The kubeconfig is none of an administrator.
+/// Fails if the kubeconfig has no administrator client certificate.
 pub fn client(kubeconfig: &Path, servers: Vec<String>) -> anyhow::Result<Client> {
     let tls = Credentials::read(kubeconfig)?.tls()?;
     Ok(Client::new(ClientConfig::new(servers, tls, "bench"))?)
 }
 
-/// An administrator's credentials.
+/// Administrator credentials.
 struct Credentials {
     ca_pem: String,
     certificate_pem: String,

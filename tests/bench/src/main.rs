@@ -1,6 +1,6 @@
-//! Side-by-side measurements: ours and another system's, in one run on one machine.
+//! Benchmarks that compare Trireme with other systems in a single run on one host.
 //!
-//! Absolute numbers say more about the machine than about the program; what counts are the ratios.
+//! Absolute numbers depend mostly on the hardware, so the ratios are the meaningful result.
 
 mod api;
 mod control_plane;
@@ -28,24 +28,24 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Benchmark {
-    /// Kubernetes' API on three real servers: writes, lists, watches, discovery, memory.
+    /// Benchmark the Kubernetes API on three servers: writes, lists, watches, discovery and memory.
     Api(api::Options),
-    /// The mesh at size: real servers, a hundred real proxies, up to thousands of services.
+    /// Benchmark the mesh at scale, with real servers, 100 proxies and thousands of Services.
     Mesh(mesh::Options),
-    /// Pods, agent and shims on a node of a real cluster; containers beside crun and runc.
+    /// Benchmark pod startup, the node agent and shims, and compare container startup with crun and runc.
     Node(node::Options),
-    /// Our proxy beside Envoy, haproxy and nginx.
+    /// Compare the proxy with Envoy, HAProxy and nginx.
     Proxy(proxy::Options),
-    /// The least that passes bytes on, started by `proxy`.
+    /// Run a minimal TCP forwarder (started by `proxy`).
     #[command(hide = true)]
     ProxyBare(proxy::bare::Options),
-    /// The released program beside today's: writes, lists, memory and doing nothing.
+    /// Compare the current binary with a released one: writes, lists, memory and idle CPU.
     Release(release::Options),
-    /// Pods that get nodes in a large cluster, bound and durable.
+    /// Benchmark scheduling in a large cluster, up to the durable binding.
     Scheduler(scheduler::Options),
-    /// Replicated writes with fsync: three members of ours beside three of etcd.
+    /// Compare replicated, fsynced writes on three members with a three-member etcd cluster.
     Store(store::Options),
-    /// One of our members, started by `store`.
+    /// Run one store member (started by `store`).
     #[command(hide = true)]
     StoreMember(store::member::Options),
 }
@@ -53,7 +53,7 @@ enum Benchmark {
 fn main() -> anyhow::Result<()> {
     let arguments = Arguments::parse();
     if matches!(arguments.what, Benchmark::Mesh(_)) {
-        // Before there is another thread, which would stay outside.
+        // Unshare namespaces before any other thread starts, because existing threads would stay outside.
         mesh::isolate()?;
     }
     let threads = match &arguments.what {
@@ -84,7 +84,7 @@ fn main() -> anyhow::Result<()> {
     }
 }
 
-/// Whatever is under way is dropped, and removes what it has made, when somebody interrupts or terminates it.
+/// Runs `work` until SIGINT or SIGTERM arrives. Dropping the future then cleans up its resources.
 async fn until_interrupted<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;

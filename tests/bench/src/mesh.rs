@@ -1,10 +1,10 @@
-//! The mesh at size, with nothing in it that is not the product's: servers are `trireme server` processes that
-//! replicate with fsync, objects are made through their API, and each proxy is a `trireme-proxy sidecar` process in a
-//! pod's network namespace with its interception, configured by xDS over TLS with a service account's token.
+//! Mesh scale benchmark with production components. The servers are `trireme server` processes that replicate with
+//! fsync, and objects are created through their API. Each proxy is a `trireme-proxy sidecar` process in a pod network
+//! namespace with traffic interception, configured by xDS over TLS with a service account token.
 //!
-//! What stands in for a cluster's other parts: no node agents and no pods run (the proxies are members without a Pod
-//! object), Services have no selector and EndpointSlices are written by us, and all endpoints are addresses of one
-//! upstream in this process. All of it shares this machine's cores, in a network namespace of its own.
+//! The rest of the cluster is simulated. There are no node agents or Pod objects. Services have no selector, the
+//! benchmark writes their EndpointSlices, and all endpoints are addresses of one upstream in this process. Everything
+//! shares the host's cores, in a private network namespace.
 
 mod measure;
 mod objects;
@@ -32,25 +32,25 @@ use table::Report;
 
 #[derive(clap::Args)]
 pub struct Options {
-    /// Servers of the control plane.
+    /// Number of control plane servers.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=5))]
     servers: u16,
-    /// Proxies that are connected.
+    /// Number of connected proxies.
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u16).range(1..=200))]
     proxies: u16,
-    /// Changes of a VirtualService that are timed.
+    /// Number of VirtualService changes to time.
     #[arg(long, default_value_t = 60)]
     changes: u64,
-    /// Changes of one endpoint that are charged, for each number of services.
+    /// Number of endpoint changes to measure at each Service count.
     #[arg(long, default_value_t = 200)]
     endpoint_changes: u32,
-    /// Numbers of services, rising; memory and route changes are measured at the second.
+    /// Service counts, in ascending order. Memory and route changes are measured at the second count.
     #[arg(long, value_delimiter = ',', default_value = "100,1000,5000")]
     services: Vec<usize>,
-    /// Workloads whose certificates are renewed, at the second number of services.
+    /// Number of workloads whose certificates are renewed, at the second Service count.
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u16).range(1..=4000))]
     workloads: u16,
-    /// Measure nothing but that.
+    /// Measure only certificate renewals.
     #[arg(long)]
     renewals_only: bool,
     /// Print JSON instead of a table.
@@ -58,23 +58,23 @@ pub struct Options {
     json: bool,
 }
 
-/// Of the first server; the others follow.
+/// Ports of the first server. The other servers use the following port numbers.
 const FIRST_PORTS: Ports = Ports {
     api: 6443,
     peer: 7443,
 };
-/// Where the servers and the upstream are, for the pods.
+/// Address at which pods reach the servers and the upstream.
 const HOST_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 1);
-/// Every address in it is this machine's: endpoints of the services are.
+/// CIDR of the Service endpoints. All of its addresses are routed locally.
 const ENDPOINTS: &str = "10.96.0.0/11";
-/// Route changes that are timed where every proxy is told everything: they take longer.
+/// Number of route changes timed without a Sidecar resource. They are slower, because every proxy receives the full
+/// configuration.
 const WIDE_CHANGES: u64 = 5;
 
-/// Puts this process into a network namespace and a mount table of its own: what follows touches nothing of the
-/// machine's, and ends with the process.
+/// Moves this process into private network and mount namespaces, so that the benchmark leaves the host unchanged.
 ///
 /// # Errors
-/// Without the right to.
+/// Fails without root privileges.
 pub fn isolate() -> anyhow::Result<()> {
     ensure!(
         nix::unistd::geteuid().is_root(),
@@ -117,10 +117,10 @@ pub async fn run(options: Options) -> anyhow::Result<()> {
     renewals.wide.check()
 }
 
-/// A program that is built with this one.
+/// Returns the path of a binary in the same directory as this executable.
 ///
 /// # Errors
-/// It was not built.
+/// Fails if the binary has not been built.
 pub fn sibling_binary(program: &str) -> anyhow::Result<PathBuf> {
     let path = std::env::current_exe()?.with_file_name(program);
     ensure!(
@@ -150,7 +150,7 @@ async fn start_servers(options: &Options, directory: &Path) -> anyhow::Result<Co
     Ok(plane)
 }
 
-/// On servers of their own, which have nothing else to do.
+/// Measures certificate renewals on dedicated, otherwise idle servers.
 async fn measure_renewals(options: &Options) -> anyhow::Result<renewal::Report> {
     let directory = scratch()?;
     let plane = start_servers(options, directory.path()).await?;
@@ -209,7 +209,7 @@ async fn measure_all(options: &Options) -> anyhow::Result<Report> {
     Ok(report)
 }
 
-/// Memory of a proxy, and how long a route's change takes, at the number of services that counts.
+/// Measures proxy memory and route propagation latency at the reference Service count.
 async fn measure_at_scale(
     options: &Options,
     plane: &ControlPlane,
@@ -217,7 +217,7 @@ async fn measure_at_scale(
     pods: &mut Pods,
     members: &mut [Member],
 ) -> anyhow::Result<Report> {
-    // Fresh ones: what they hold is what they need, not what was left of growing.
+    // Start new proxies, so that memory left over from scaling up is not counted.
     let mut fresh = Vec::new();
     for namespace in [objects::NAMESPACE, objects::WIDE_NAMESPACE] {
         let mut member = pods.start(namespace)?;
@@ -249,5 +249,5 @@ async fn measure_at_scale(
     })
 }
 
-/// How long anything that has to come may take.
+/// Timeout for any awaited condition.
 const TIMEOUT: Duration = Duration::from_secs(60);

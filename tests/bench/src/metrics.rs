@@ -1,16 +1,16 @@
-//! Figures as they are printed, with what is asked of them.
+//! Benchmark results and their limits, printed as a table or JSON.
 
 use std::time::Duration;
 
 use serde_json::{Value, json};
 
-/// A number, and what is asked of it.
+/// A measured value with an optional limit.
 pub struct Metric {
     what: String,
     value: f64,
     unit: &'static str,
     digits: usize,
-    /// No more than this.
+    /// Upper limit for the value.
     limit: Option<f64>,
 }
 
@@ -29,7 +29,7 @@ impl Metric {
         Metric::new(what, time.as_secs_f64() * 1e3, "ms", 1)
     }
 
-    /// One of microseconds.
+    /// Creates a time metric with microsecond precision.
     pub fn fine_time(what: impl Into<String>, time: Duration) -> Metric {
         Metric {
             digits: 3,
@@ -46,12 +46,12 @@ impl Metric {
         Metric::new(what, f64::from(count), "", 0)
     }
 
-    /// The first to the second.
+    /// Creates a metric for the ratio of `first` to `second`.
     pub fn ratio(what: impl Into<String>, first: Duration, second: Duration) -> Metric {
         Metric::new(what, first.as_secs_f64() / second.as_secs_f64(), "", 2)
     }
 
-    /// In the figure's own unit.
+    /// Sets the upper limit, in the metric's unit.
     pub fn at_most(mut self, limit: f64) -> Metric {
         self.limit = Some(limit);
         self

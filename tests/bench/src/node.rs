@@ -1,8 +1,8 @@
-//! A node at work, in a cluster of `trireme up`, with nothing in it that is not the product's: how soon pods run, what the
-//! agent and the containers' shims hold, whether anybody notices an update, and how soon an endpoint's change is in force
-//! among many services. Beside it, what other runtimes take to start a container.
+//! Node benchmark on an unmodified `trireme up` cluster. Measures pod startup latency, agent and shim memory, request
+//! failures during a rolling update, and endpoint propagation latency with many Services. Also compares container
+//! startup with other runtimes.
 //!
-//! Servers, node, pods and this program share the machine's cores.
+//! The servers, the node, the pods and the benchmark share the host's cores.
 
 mod cluster;
 mod containers;
@@ -24,28 +24,28 @@ use crate::until_interrupted;
 
 #[derive(clap::Args)]
 pub struct Options {
-    /// Servers of the control plane.
+    /// Number of control plane servers.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=5))]
     servers: u8,
-    /// Pods that are started one at a time.
+    /// Number of pods to start one at a time.
     #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u32).range(1..))]
     pods: u32,
-    /// Pods that are started at once; a node takes 110 with its own.
+    /// Number of pods to start at once. A node runs at most 110 pods, including system pods.
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=100))]
     at_once: u32,
-    /// Pods that are replaced by an update.
+    /// Number of replicas in the rolling update.
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=80))]
     replicas: u32,
-    /// Requests a second during the update, each on a connection of its own.
+    /// Requests per second during the rolling update, each on a new connection.
     #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     rate: u32,
-    /// Services that are there while one's endpoint changes.
+    /// Number of Services that exist while an endpoint changes.
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     services: u32,
-    /// Changes of it that are timed.
+    /// Number of endpoint changes to time.
     #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u32).range(1..))]
     endpoint_changes: u32,
-    /// Containers that each runtime starts.
+    /// Number of containers to start with each runtime.
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..))]
     containers: u32,
     /// Print JSON instead of a table.
@@ -53,7 +53,7 @@ pub struct Options {
     json: bool,
 }
 
-/// How long anything that has to come may take.
+/// Timeout for any awaited condition.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 pub async fn run(options: Options) -> anyhow::Result<()> {
@@ -69,7 +69,7 @@ pub async fn run(options: Options) -> anyhow::Result<()> {
 }
 
 async fn measure_all(options: &Options) -> anyhow::Result<Vec<Metric>> {
-    // Before there is a cluster on the same cores.
+    // Run this first, before a cluster competes for the cores.
     let mut metrics = containers::measure(options.containers).await?;
     let cluster = Cluster::up(options.servers).await?;
     eprintln!("bench: started a cluster with {} servers", options.servers);
@@ -81,7 +81,7 @@ async fn measure_all(options: &Options) -> anyhow::Result<Vec<Metric>> {
     metrics.extend(memory::measure(&cluster.node, options.at_once).await?);
     eprintln!("bench: started {} pods at once", options.at_once);
     pods.remove_all().await?;
-    // Nobody reads its changes any more.
+    // Stop the pod watch, because its events are not consumed after this point.
     drop(pods);
 
     metrics.extend(rollout::measure(&cluster, options.replicas, options.rate).await?);
@@ -90,7 +90,7 @@ async fn measure_all(options: &Options) -> anyhow::Result<Vec<Metric>> {
     Ok(metrics)
 }
 
-/// Waits for what has to come.
+/// Awaits a future with the standard timeout, adding `what` as error context.
 async fn with_timeout<T>(
     what: &str,
     future: impl Future<Output = anyhow::Result<T>>,

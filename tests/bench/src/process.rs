@@ -1,10 +1,10 @@
-//! What is measured runs as processes; what they cost is read from the kernel.
+//! Child processes under measurement, with CPU and memory usage read from the kernel.
 
 use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context as _, bail};
 
-/// A process that ends with us.
+/// A child process that is killed when dropped.
 pub struct Process {
     child: Child,
     name: String,
@@ -31,7 +31,7 @@ impl Process {
         }
     }
 
-    /// The process and those it started (nginx's worker).
+    /// Returns the PIDs of the process and its children, such as the nginx worker.
     fn process_tree(&self) -> Vec<u32> {
         let mut pids = vec![self.id()];
         let children = format!("/proc/{0}/task/{0}/children", self.id());
@@ -44,7 +44,7 @@ impl Process {
         pids
     }
 
-    /// Time on a core so far, nanoseconds; also that of threads which have ended.
+    /// Returns the cumulative CPU time in nanoseconds, including that of exited threads.
     pub fn cpu_nanos(&self) -> anyhow::Result<u64> {
         self.process_tree()
             .into_iter()
@@ -57,7 +57,7 @@ impl Process {
         self.process_tree().into_iter().map(resident_bytes).sum()
     }
 
-    /// Resident memory of which shared pages count by share.
+    /// Returns the proportional set size (PSS) in bytes.
     pub fn proportional_bytes(&self) -> anyhow::Result<u64> {
         self.process_tree()
             .into_iter()
@@ -66,23 +66,23 @@ impl Process {
     }
 }
 
-/// Resident memory of a process.
+/// Returns the RSS of a process in bytes.
 ///
 /// # Errors
-/// When the kernel does not tell.
+/// Fails if `/proc` cannot be read.
 pub fn resident_bytes(id: u32) -> anyhow::Result<u64> {
     Ok(kibibytes(id, "status", "VmRSS:")? * 1024)
 }
 
-/// The same, of which pages that it shares count by share.
+/// Returns the proportional set size (PSS) of a process in bytes.
 ///
 /// # Errors
-/// When the kernel does not tell.
+/// Fails if `/proc` cannot be read.
 pub fn proportional_bytes(id: u32) -> anyhow::Result<u64> {
     Ok(kibibytes(id, "smaps_rollup", "Pss:")? * 1024)
 }
 
-/// One line of a file of /proc about memory.
+/// Reads one memory field, in KiB, from a file in `/proc`.
 fn kibibytes(id: u32, file: &str, field: &str) -> anyhow::Result<u64> {
     let text = std::fs::read_to_string(format!("/proc/{id}/{file}"))?;
     let line = text.lines().find_map(|line| line.strip_prefix(field));
@@ -90,18 +90,18 @@ fn kibibytes(id: u32, file: &str, field: &str) -> anyhow::Result<u64> {
     Ok(line.trim().trim_end_matches("kB").trim().parse()?)
 }
 
-/// This process's own time on a core so far, nanoseconds.
+/// Returns the cumulative CPU time of this process in nanoseconds.
 ///
 /// # Errors
-/// When the kernel does not tell.
+/// Fails if the CPU clock cannot be read.
 pub fn own_cpu_nanos() -> std::io::Result<u64> {
     cpu_nanos(std::process::id())
 }
 
-/// The processor time of a process, by its clock.
+/// Returns the cumulative CPU time of a process in nanoseconds.
 ///
 /// # Errors
-/// When the kernel does not tell.
+/// Fails if its CPU clock cannot be read.
 pub fn cpu_nanos(id: u32) -> std::io::Result<u64> {
     let id = libc::pid_t::try_from(id).map_err(std::io::Error::other)?;
     let mut clock: libc::clockid_t = 0;
@@ -109,12 +109,12 @@ pub fn cpu_nanos(id: u32) -> std::io::Result<u64> {
         tv_sec: 0,
         tv_nsec: 0,
     };
-    // SAFETY: both calls only write where they are shown, to values of the right types.
+    // SAFETY: the call only writes through the pointer, which refers to a valid `clockid_t`.
     let errno = unsafe { libc::clock_getcpuclockid(id, &raw mut clock) };
     if errno != 0 {
         return Err(std::io::Error::from_raw_os_error(errno));
     }
-    // SAFETY: as above.
+    // SAFETY: the call only writes through the pointer, which refers to a valid `timespec`.
     if unsafe { libc::clock_gettime(clock, &raw mut time) } != 0 {
         return Err(std::io::Error::last_os_error());
     }
@@ -125,7 +125,8 @@ pub fn cpu_nanos(id: u32) -> std::io::Result<u64> {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // nginx's master first: it would replace its worker. Some may have ended by themselves.
+        // Kill the parent first, because the nginx master would respawn its worker. Some processes may have exited
+        // already.
         for id in self.process_tree() {
             let _ = Command::new("kill")
                 .arg("-9")

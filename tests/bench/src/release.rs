@@ -1,8 +1,8 @@
-//! The released program beside today's: the same load over Kubernetes' REST API with TLS on three servers of each, all
-//! processes of their own with data on the same disk.
+//! Release regression benchmark. Runs the same REST load over TLS against a released binary and the current one, with
+//! three server processes each and data on the same disk.
 //!
-//! Measurements alternate between the two, so that both meet the same moods of the machine; what counts is the median
-//! of the ratios of neighbours. A program beside itself shows how far from 1 chance alone leads.
+//! Measurements alternate between the two, so that host noise affects both alike. The result is the median ratio of
+//! adjacent measurements. Comparing a binary with itself shows the noise level.
 
 pub mod client;
 pub mod load;
@@ -21,28 +21,28 @@ use table::{Report, Worse};
 
 #[derive(clap::Args)]
 pub struct Options {
-    /// The released program.
+    /// Path of the released binary.
     #[arg(long)]
     old: PathBuf,
-    /// Today's.
+    /// Path of the current binary.
     #[arg(long)]
     new: PathBuf,
-    /// Measurements of each, alternating.
+    /// Number of alternating rounds.
     #[arg(long, default_value_t = 7, value_parser = clap::value_parser!(u16).range(1..))]
     rounds: u16,
-    /// Numbers of clients, each of which waits for one answer before it asks again.
+    /// Comma-separated client counts. Each client has one request in flight.
     #[arg(long, value_delimiter = ',', default_value = "1,32")]
     clients: Vec<usize>,
-    /// How long each measurement of writes takes.
+    /// Duration of each write measurement, in seconds.
     #[arg(long, default_value_t = 3)]
     seconds: u64,
-    /// Objects that are listed.
+    /// Number of objects in the list measurement.
     #[arg(long, default_value_t = 5_000)]
     listed: usize,
-    /// Objects that are there when memory and the cost of doing nothing are measured.
+    /// Number of stored objects when memory and idle CPU are measured.
     #[arg(long, default_value_t = 100_000)]
     objects: usize,
-    /// Where the data directories are made; on the disk that is to be measured.
+    /// Parent of the data directories. Choose one on the disk to be measured.
     #[arg(long, default_value = "/var/tmp")]
     directory: PathBuf,
     /// Print JSON instead of a table.
@@ -51,7 +51,7 @@ pub struct Options {
 }
 
 const SERVERS: usize = 3;
-/// One look at what idle servers use.
+/// Length of one idle CPU measurement.
 const IDLE_WINDOW: Duration = Duration::from_secs(5);
 const SIDES: [&str; 2] = ["old", "new"];
 
@@ -74,7 +74,7 @@ async fn measure(options: &Options) -> anyhow::Result<Report> {
     }
     let mut report = Report::default();
     for round in 0..options.rounds {
-        // Who is first has the other's work behind it, so they take turns in that, too.
+        // Alternate the order too, because each measurement is affected by the one before it.
         let order = if round % 2 == 0 { [0, 1] } else { [1, 0] };
         for (write, name) in [(Write::Create, "creates"), (Write::Update, "updates")] {
             for &clients in &options.clients {
@@ -124,7 +124,7 @@ async fn start(program: &Path, data: &Path) -> anyhow::Result<ControlPlane> {
     ControlPlane::start(&program, data, Ipv4Addr::LOCALHOST, &free_ports()?).await
 }
 
-/// Memory and processor use of servers that hold much and are asked nothing; of both at the same time.
+/// Measures the memory and CPU usage of idle servers with many objects, for both binaries at the same time.
 async fn idle(options: &Options, sides: &[Load], report: &mut Report) -> anyhow::Result<()> {
     for side in sides {
         side.plane.settle().await?;
@@ -143,7 +143,7 @@ async fn idle(options: &Options, sides: &[Load], report: &mut Report) -> anyhow:
             let percent = (after[side] - before[side]) as f64 / 1e7 / seconds;
             let name = format!("idle with {} objects: % of a core", options.objects);
             report.add(&name, Worse::More, 2, side, percent);
-            // Which server holds most depends on who led: the largest is beside the largest.
+            // Memory usage depends on which server was the leader, so compare the servers by rank.
             let mut resident = sides[side].plane.resident_bytes()?;
             resident.sort_unstable_by(|one, other| other.cmp(one));
             for (bytes, which) in resident.into_iter().zip(["largest", "second", "third"]) {
@@ -156,7 +156,7 @@ async fn idle(options: &Options, sides: &[Load], report: &mut Report) -> anyhow:
     Ok(())
 }
 
-/// For [`SERVERS`] of them.
+/// Returns free ports for [`SERVERS`] servers.
 pub fn free_ports() -> anyhow::Result<Vec<Ports>> {
     let listeners: Vec<TcpListener> = (0..2 * SERVERS)
         .map(|_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)))

@@ -1,10 +1,11 @@
-//! How many pods a second get nodes, on a cluster of 5,000: bound and durable, with the workloads that Kubernetes measures its
-//! own scheduler by.
+//! Scheduler throughput benchmark: pods bound durably per second on 5,000 nodes, with the workloads of the Kubernetes
+//! `scheduler_perf` suite.
 //!
-//! Servers are `trireme server` processes with fsync, all objects come through their API, and every workload has a fresh
-//! control plane. No node has an agent, so pods are bound and never run. The measured pods ask for a scheduler that is not
-//! there yet: the clock starts when a ConfigMap brings it, and stops when the API lists no pod without a node any more.
-//! Beside it the same pods are placed in this process, without an API: what is left is input and output.
+//! The servers are `trireme server` processes with fsync, all objects are created through their API, and each workload
+//! gets a new control plane. Nodes have no agent, so pods are bound but never run. The measured pods name a scheduler
+//! profile that does not exist yet. Timing starts when a ConfigMap adds the profile and stops when the API lists no
+//! unscheduled pod. The same pods are also scheduled in-process without an API, so that the difference shows the I/O
+//! cost.
 
 mod cluster;
 mod decisions;
@@ -25,18 +26,18 @@ use workloads::Workload;
 
 #[derive(clap::Args)]
 pub struct Options {
-    /// Servers of the control plane.
+    /// Number of control plane servers.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=3))]
     servers: u16,
     #[arg(long, default_value_t = 5_000, value_parser = clap::value_parser!(u32).range(10..=16_000))]
     nodes: u32,
-    /// Only these workloads, by name.
+    /// Comma-separated workloads to run. Defaults to all.
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
-    /// Only decisions: no servers.
+    /// Measure only in-process scheduling decisions, without servers.
     #[arg(long)]
     decisions: bool,
-    /// Where the data directories are made; on the disk that is to be measured.
+    /// Parent of the data directories. Choose one on the disk to be measured.
     #[arg(long, default_value = "/var/tmp")]
     directory: PathBuf,
     /// Print JSON instead of a table.
@@ -82,12 +83,12 @@ async fn measure_all(options: &Options) -> anyhow::Result<Vec<Line>> {
     Ok(lines)
 }
 
-/// What it took to bind the pods of a workload.
+/// Throughput and cost of binding a workload's pods.
 pub struct BindResult {
     pub per_second: f64,
-    /// Of all servers, for each pod.
+    /// CPU time of all servers per pod.
     pub cpu_micros: f64,
-    /// Pods that got their nodes meanwhile because others had to go.
+    /// Number of pods that were scheduled by preemption during the measurement.
     pub preemptors: usize,
 }
 

@@ -1,5 +1,5 @@
-//! Replicated writes: the same load, over the same protocol, on three members of ours and on three
-//! of etcd, all as processes of their own with data on the same disk.
+//! Replicated write benchmark. Runs the same load over the same protocol against three Trireme members and three etcd
+//! members, all separate processes with data on the same disk.
 
 mod cluster;
 mod load;
@@ -20,30 +20,30 @@ pub mod wire {
 
 #[derive(clap::Args)]
 pub struct Options {
-    /// Numbers of clients, each of which waits for one put before it makes the next.
+    /// Comma-separated client counts. Each client has one put in flight.
     #[arg(long, value_delimiter = ',', default_value = "1,64,256")]
     clients: Vec<usize>,
     #[arg(long, default_value_t = 256)]
     value_bytes: usize,
-    /// How long each measurement takes.
+    /// Duration of each measurement, in seconds.
     #[arg(long, default_value_t = 3)]
     seconds: u64,
-    /// Measurements of each system at each number of clients, alternating; medians count, also of
-    /// the ratios, each of which compares two measurements made one after the other.
+    /// Number of alternating rounds per system and client count. Reports medians, including the median ratio of
+    /// adjacent measurements.
     #[arg(long, default_value_t = 7)]
     rounds: usize,
-    /// Connect clients to all members instead of to the leader alone.
+    /// Connect clients to all members instead of only the leader.
     #[arg(long)]
     spread: bool,
-    /// Where the data directories are made; on the disk that is to be measured.
+    /// Parent of the data directories. Choose one on the disk to be measured.
     #[arg(long, default_value = ".")]
     directory: PathBuf,
     #[arg(long, default_value = "etcd")]
     etcd: PathBuf,
-    /// Threads of each of our members that run tasks; half of the cores, as `trireme server` has it.
+    /// Worker threads per Trireme member. Defaults to half of the cores, like `trireme server`.
     #[arg(long, default_value_t = member::default_threads())]
     threads: usize,
-    /// Measure ours only.
+    /// Measure only Trireme, without etcd.
     #[arg(long)]
     alone: bool,
     /// Print JSON instead of a table.

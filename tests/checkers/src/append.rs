@@ -1,7 +1,7 @@
-//! Lists that clients append to and read: every read shows a beginning of one and the same list, in which everything
-//! acknowledged is from then on, in the order in which it happened.
+//! Checker for the list-append workload. Every read must return a prefix of one common list. That list contains every
+//! acknowledged append from its acknowledgement on, in real-time order.
 //!
-//! For one list these conditions are linearizability itself, and cost one pass instead of a search.
+//! For a single list these conditions are equivalent to linearizability, and need one pass instead of a search.
 
 use std::collections::BTreeMap;
 
@@ -9,11 +9,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::history::Outcome;
 
-/// What a client did with the list. Positions in the history are time.
+/// A client operation on the list. Positions in the history serve as time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Operation {
     pub invoked: usize,
-    /// `usize::MAX` where no answer came.
+    /// Position of the completion, or `usize::MAX` if there was no response.
     pub returned: usize,
     pub step: Step,
 }
@@ -21,7 +21,7 @@ pub struct Operation {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Step {
-    /// Each value is appended once. The outcome is done, failed or unknown.
+    /// An append of a unique value. The outcome is `Done`, `Failed` or `Unknown`.
     Append {
         value: u64,
         outcome: Outcome,
@@ -55,7 +55,7 @@ pub enum Violation {
     Reordered { earlier: u64, later: u64 },
 }
 
-/// Checks the operations on one list, in any order.
+/// Checks the operations on one list. They may be given in any order.
 pub fn check(operations: &[Operation]) -> Result<(), Violation> {
     let mut appends = BTreeMap::new();
     let mut reads = Vec::new();
@@ -74,9 +74,9 @@ pub fn check(operations: &[Operation]) -> Result<(), Violation> {
         .map(|(_, list)| list.as_slice())
         .max_by_key(|list| list.len())
         .unwrap_or_default();
-    // Where each element stands in the one list.
+    // The index of each element in the common list.
     let mut indexes = BTreeMap::new();
-    // Of the elements so far, the one that was begun last.
+    // The element so far whose append was invoked last.
     let mut latest: Option<(usize, u64)> = None;
     for (place, value) in longest.iter().enumerate() {
         let value = *value;
@@ -121,7 +121,7 @@ pub fn check(operations: &[Operation]) -> Result<(), Violation> {
     check_read_lengths(&reads, &acknowledged, &indexes)
 }
 
-/// No read is shorter than what was acknowledged or read before it began.
+/// Checks that every read contains everything that was acknowledged or read before it was invoked.
 fn check_read_lengths(
     reads: &[(&Operation, &Vec<u64>)],
     acknowledged: &[(usize, u64)],
@@ -139,7 +139,7 @@ fn check_read_lengths(
     begun.sort_unstable();
     let (mut ended, mut acknowledged) = (ended.iter().peekable(), acknowledged.iter().peekable());
     let mut before = 0;
-    // The element that must be shown and stands farthest back; one that no read shows is behind all.
+    // The required element with the highest index. An element that no read contains sorts last.
     let mut needed: Option<(usize, u64)> = None;
     for (invoked, found) in begun {
         while let Some((_, length)) = ended.next_if(|(returned, _)| *returned < invoked) {
@@ -189,7 +189,7 @@ mod tests {
             append(4, 6, 7, Outcome::Failed),
             read(&[2, 1, 3], 10, 11),
         ];
-        // 1 and 2 ran side by side, but 1 was acknowledged before the first read.
+        // Appends 1 and 2 were concurrent, but 1 was acknowledged before the first read.
         assert_eq!(check(&history), Err(Violation::Lost { value: 1 }));
         let mut valid = history.to_vec();
         valid[2] = read(&[2, 1], 4, 9);

@@ -1,4 +1,5 @@
-//! Autoscalers: a size stays within its bounds, and grows no faster than the default behaviour lets it.
+//! Checker for the HorizontalPodAutoscaler: the replica count stays within its bounds, and grows no faster than the
+//! default scale-up policy allows.
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Violation {
@@ -8,10 +9,10 @@ pub enum Violation {
     TooFast { before: i64, now: i64 },
 }
 
-/// More than this is never added at once to a few pods; many pods are doubled at most.
+/// One scale-up step adds at most this many pods or doubles the count, whichever is more.
 const MAX_ADDED_PODS: i64 = 4;
 
-/// A size that an autoscaler has chosen, after another one.
+/// Checks one scaling step from `before` to `now` replicas.
 pub fn step(before: i64, now: i64, least: i64, most: i64) -> Result<(), Violation> {
     if now < least || now > most {
         return Err(Violation::OutOfBounds {

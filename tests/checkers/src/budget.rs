@@ -1,4 +1,4 @@
-//! What an application or a namespace may lose or use: budgets of disruption, and quotas.
+//! Checkers for PodDisruptionBudgets and ResourceQuotas.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,8 @@ pub enum Violation {
     OverQuota { what: String, used: i64, hard: i64 },
 }
 
-/// Holds while evictions alone take pods: as many healthy ones are left as the budget asks for.
+/// Checks that the disruption budget's number of healthy pods remains. This holds as long as pods are removed only by
+/// eviction.
 pub fn within_disruption_budget(healthy: i64, desired: i64) -> Result<(), Violation> {
     if healthy < desired {
         return Err(Violation::TooFewPods { healthy, desired });
@@ -18,7 +19,7 @@ pub fn within_disruption_budget(healthy: i64, desired: i64) -> Result<(), Violat
     Ok(())
 }
 
-/// What was admitted does not use more than there is; amounts by the names that the quota gives them.
+/// Checks that usage does not exceed a quota. Both maps are keyed by resource name.
 pub fn within_quota(
     used: &BTreeMap<String, i64>,
     hard: &BTreeMap<String, i64>,

@@ -1,20 +1,20 @@
-//! What becomes of configuration: on its way from servers to proxies, and in what proxies do by it.
+//! Checkers for xDS configuration: its delivery from servers to proxies, and its effect on requests.
 //!
-//! The law of the protocols: whatever happened on the way, a client that was told changes holds what a client
-//! holds that was told everything, and both hold what is made anew from the objects. [`Client`] is what a client
-//! holds by either protocol's rules, [`check_convergence`] compares.
+//! Convergence: after any faults, a delta client has the same resources as a state-of-the-world client, and both match
+//! the configuration generated from scratch from the objects. [`Client`] tracks resources by the rules of either
+//! protocol, and [`check_convergence`] compares them.
 //!
-//! And of requests: each is served by one version of its route that existed ([`check_route_versions`]), never by half of one and
-//! half of another; while nothing but the control plane is gone, all are served ([`check_outage`]).
+//! Requests: each request is served by exactly one existing version of its route, never by a mix of two
+//! ([`check_route_versions`]). All requests are served during an outage of only the control plane ([`check_outage`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::traffic::{Arrival, Request, RequestOutcome};
 
-/// Digests of resources by kind and name.
+/// Digests of resources, by type and name.
 pub type ResourceVersions = BTreeMap<String, BTreeMap<String, u64>>;
 
-/// What a client of a configuration protocol holds.
+/// The resources that an xDS client currently has.
 #[derive(Clone, Debug, Default)]
 pub struct Client {
     held: ResourceVersions,
@@ -25,7 +25,7 @@ impl Client {
         &self.held
     }
 
-    /// Delta: what changed is there, what was removed is not, everything else is as it was.
+    /// Applies a delta response: updates the changed resources, drops the removed ones, and keeps the rest.
     pub fn apply_delta<'a>(
         &mut self,
         kind: &str,
@@ -39,8 +39,8 @@ impl Client {
         }
     }
 
-    /// State of the world: of a complete kind what is not named is gone; of the others only what is named is
-    /// spoken of.
+    /// Applies a state-of-the-world response. For a `complete` type, resources that are not listed are removed. For
+    /// other types, only the listed resources are affected.
     pub fn apply_state_of_the_world(
         &mut self,
         kind: &str,
@@ -54,33 +54,33 @@ impl Client {
         held.extend(resources);
     }
 
-    /// What nothing refers to any more is dropped.
+    /// Drops the resources that are not in `wanted`, because nothing refers to them.
     pub fn retain(&mut self, kind: &str, wanted: &BTreeSet<String>) {
         if let Some(held) = self.held.get_mut(kind) {
             held.retain(|name, _| wanted.contains(name));
         }
     }
 
-    /// A client that has just started.
+    /// Drops all resources, as after a restart of the client.
     pub fn reset(&mut self) {
         self.held.clear();
     }
 }
 
-/// One version of a route, as the objects said it.
+/// One version of a route, as defined by the API objects.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Version {
-    /// Its own among all versions of all routes.
+    /// The version number, which is unique across all routes.
     pub number: u64,
     pub route: String,
     pub began_ms: u64,
-    /// Where it leads; hosts that come and go among them.
+    /// The hosts that the route targets, including those that are temporarily removed.
     pub hosts: BTreeSet<String>,
-    /// No proxy may take it.
+    /// True if proxies must NACK this version.
     pub invalid: bool,
 }
 
-/// A time in which nothing was wrong but that no server of the control plane ran.
+/// A period in which the whole control plane was down and there were no other faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ControlPlaneOutage {
     pub from_ms: u64,
@@ -124,7 +124,7 @@ pub enum Violation {
     Idle { proxy: u64 },
 }
 
-/// Where what a client holds is not what would be made anew; the first such resource.
+/// Returns a violation for the first resource in which a client differs from the expected configuration.
 pub fn check_convergence(
     client: &str,
     held: &ResourceVersions,
@@ -151,7 +151,8 @@ pub fn check_convergence(
     None
 }
 
-/// Whether each request was served by one version of its route that existed then; the first that was not.
+/// Returns a violation for the first request that was not served by a single version of its route that existed at the
+/// time.
 pub fn check_route_versions(
     versions: &[Version],
     requests: &[Request],
@@ -213,10 +214,11 @@ pub fn check_route_versions(
     None
 }
 
-/// What a proxy answers when one of its limits refuses.
+/// Text in a proxy's response when a circuit breaker rejects the request.
 const OVERFLOW: &str = "overflow";
 
-/// Whether all requests within a loss were answered well, or refused by a limit, and each of `proxies` had some.
+/// Checks that every request during a control plane outage succeeded or was rejected by a circuit breaker, and that
+/// each of the proxies served at least one.
 pub fn check_outage(
     outage: ControlPlaneOutage,
     proxies: u64,

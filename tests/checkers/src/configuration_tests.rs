@@ -1,3 +1,5 @@
+//! Tests of the xDS configuration checkers.
+
 use super::*;
 use crate::traffic::tests;
 
@@ -16,7 +18,7 @@ fn delta_and_state_of_the_world_converge() {
     delta.apply_delta("cds", resources(&[("c", 3)]), ["a"]);
     world.apply_state_of_the_world("cds", true, resources(&[("b", 1), ("c", 3)]));
     assert_eq!(delta.held(), world.held());
-    // Of a kind that is asked for by name, silence means nothing.
+    // For a type that is subscribed to by name, omitting a resource does not remove it.
     world.apply_state_of_the_world("eds", false, resources(&[("b", 1)]));
     world.apply_state_of_the_world("eds", false, resources(&[("c", 1)]));
     delta.apply_delta("eds", resources(&[("b", 1), ("c", 1), ("gone", 1)]), []);

@@ -1,26 +1,27 @@
-//! Raft's promises as seen from outside: one leader a term, the same state at the same index.
+//! Checkers for Raft's safety properties: at most one leader per term, equal state at equal indexes, and a cluster
+//! version that never decreases.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// A server was seen to lead.
+/// An observation that a server was the leader in a term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Leadership {
     pub term: u64,
     pub leader: u64,
 }
 
-/// What a server's state machine was, at an index of the log.
+/// An observation of a server's state machine at a log index.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Applied {
     pub server: u64,
     pub index: u64,
-    /// Digest of the whole state, the same function on every server.
+    /// Digest of the whole state, computed the same way on every server.
     pub digest: String,
 }
 
-/// What a server's state machine said that all members had agreed to understand, at an index of the log.
+/// An observation of the finalized cluster version in a server's state machine at a log index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VersionObservation {
     pub server: u64,
@@ -45,7 +46,7 @@ pub enum Violation {
     Diverged { index: u64, first: u64, second: u64 },
 }
 
-/// Election safety: at most one leader in each term.
+/// Checks election safety: at most one leader in each term.
 pub fn check_leaders(seen: &[Leadership]) -> Result<(), Violation> {
     let mut leaders: BTreeMap<u64, u64> = BTreeMap::new();
     for Leadership { term, leader } in seen.iter().copied() {
@@ -61,8 +62,8 @@ pub fn check_leaders(seen: &[Leadership]) -> Result<(), Violation> {
     Ok(())
 }
 
-/// State machine safety: whoever applied up to an index has the same state, also after a restart
-/// or a snapshot.
+/// Checks state machine safety: all servers that have applied up to an index have the same state, including after a
+/// restart or a snapshot install.
 pub fn check_states(seen: &[Applied]) -> Result<(), Violation> {
     let mut states: BTreeMap<u64, &Applied> = BTreeMap::new();
     for applied in seen {
@@ -78,11 +79,11 @@ pub fn check_states(seen: &[Applied]) -> Result<(), Violation> {
     Ok(())
 }
 
-/// What is agreed on is the same for everybody at an index, and never less than at one before: a command of that level may
-/// be there.
+/// Checks that the cluster version is the same on all servers at an index and never decreases, because the log may
+/// contain commands of that version.
 pub fn check_cluster_versions(seen: &[VersionObservation]) -> Result<(), Violation> {
     let mut in_order = seen.to_vec();
-    // Of an index the greatest first, so that a lesser one beside it counts as a fall.
+    // Sort the highest version of each index first, so that a lower one at the same index counts as a decrease.
     in_order.sort_by_key(|observed| (observed.index, std::cmp::Reverse(observed.level)));
     let mut before = 0;
     for VersionObservation {

@@ -1,9 +1,10 @@
-//! A counter that clients add to: what a read finds lies between what had been added for certain when it began and what
-//! may have been added when it ended, and never goes back.
+//! Checker for the counter workload. A read must return at least the sum of the adds acknowledged before it was
+//! invoked, and at most the sum of the adds that may have taken effect before it completed. Reads must be monotonic.
 
 use crate::history::Outcome;
 
-/// Positions in the history are time; `returned` is `usize::MAX` where no answer came.
+/// A client operation on the counter. Positions in the history serve as time, and `returned` is `usize::MAX` if there
+/// was no response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Operation {
     pub invoked: usize,
@@ -13,7 +14,7 @@ pub struct Operation {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// The outcome is done, failed or unknown.
+    /// An increment. The outcome is `Done`, `Failed` or `Unknown`.
     Add {
         amount: u64,
         outcome: Outcome,
@@ -33,7 +34,7 @@ pub enum Violation {
     Back { found: u64, before: u64 },
 }
 
-/// Sums by position: the sum of all amounts at positions before one that is asked for.
+/// Prefix sums of amounts by history position.
 struct Sums(Vec<(usize, u64)>);
 
 impl Sums {
@@ -54,7 +55,7 @@ impl Sums {
     }
 }
 
-/// Checks the operations on one counter that began at 0, in any order.
+/// Checks the operations on one counter that started at 0. They may be given in any order.
 pub fn check(operations: &[Operation]) -> Result<(), Violation> {
     let adds = || {
         operations

@@ -1,15 +1,15 @@
-//! DaemonSets: a pod on each node, and while the template changes no more nodes without one, or with two, than is allowed.
+//! Checkers for DaemonSets: one pod per node, and rolling updates within `maxSurge` and `maxUnavailable`.
 
 use std::collections::BTreeMap;
 
-/// A node's pods of one DaemonSet: those that nobody has told to go.
+/// The pods of one DaemonSet on a node, excluding those that are being deleted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NodePods {
     pub pods: i64,
     pub ready: i64,
 }
 
-/// How far a rollout may go.
+/// The `maxSurge` and `maxUnavailable` of a rolling update.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Bounds {
     pub surge: i64,
@@ -33,7 +33,7 @@ pub enum Violation {
     },
 }
 
-/// One pod a node; two where the new one comes before the old one goes.
+/// Checks that each node has at most one pod, or two if the update surges.
 pub fn one_pod_per_node(by_node: &BTreeMap<String, NodePods>, surge: i64) -> Result<(), Violation> {
     let allowed = if surge > 0 { 2 } else { 1 };
     match by_node
@@ -49,7 +49,7 @@ pub fn one_pod_per_node(by_node: &BTreeMap<String, NodePods>, surge: i64) -> Res
     }
 }
 
-/// Holds while nodes, and those who run on them, are well.
+/// Checks a rolling update against its bounds. This holds as long as the nodes and their pods are healthy.
 pub fn within(by_node: &BTreeMap<String, NodePods>, bounds: Bounds) -> Result<(), Violation> {
     let Bounds { surge, unavailable } = bounds;
     one_pod_per_node(by_node, surge)?;

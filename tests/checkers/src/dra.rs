@@ -1,15 +1,16 @@
-//! Devices by claim: none is given twice, nor more of a shared one than it has, and a pod on a node has its devices there.
+//! Checkers for Dynamic Resource Allocation (DRA): no device is allocated twice or beyond its shared capacity, and a
+//! bound pod's devices are on its node.
 
 use std::collections::BTreeMap;
 
-/// A device, or a share of it, in a claim.
+/// The allocation of a device, or of a share of it, to a claim.
 #[derive(Clone, Debug)]
 pub struct Allocation {
     pub claim: String,
     pub device: String,
-    /// Where the device is.
+    /// The node that the device is on.
     pub node: String,
-    /// So much `of` all that it has; 1 of 1 where it is not shared.
+    /// The allocated `share` out of the total capacity `of`. Both are 1 for an exclusive device.
     pub share: u64,
     pub of: u64,
     /// The pods that the claim is reserved for.
@@ -40,7 +41,8 @@ pub fn not_overallocated(allocations: &[Allocation]) -> Result<(), Violation> {
     Ok(())
 }
 
-/// Holds of a pod that needs devices, from its binding to its end.
+/// Checks that a pod has allocated devices, all on its node. This holds for a pod that needs devices from its binding
+/// until it terminates.
 pub fn devices_on_node(allocations: &[Allocation], pod: &str, node: &str) -> Result<(), Violation> {
     let mut own = allocations
         .iter()

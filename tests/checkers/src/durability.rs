@@ -1,4 +1,4 @@
-//! No acknowledged write is lost, and what is stored is what the writes made.
+//! Durability checkers: no acknowledged write is lost, and the stored state is the result of the writes.
 
 use std::collections::BTreeMap;
 
@@ -20,8 +20,7 @@ pub enum Violation {
     },
 }
 
-/// Every acknowledged write must be in the history of what the store holds, at the revision that
-/// the acknowledgement named.
+/// Checks that every acknowledged write is in the store's history, at the revision given in its acknowledgement.
 pub fn check(acknowledged: &[Write], stored: &[Write]) -> Result<(), Violation> {
     let mut by_revision_and_key: BTreeMap<(u64, &str), &Write> = BTreeMap::new();
     for write in stored {
@@ -54,8 +53,8 @@ pub fn check(acknowledged: &[Write], stored: &[Write]) -> Result<(), Violation> 
     Ok(())
 }
 
-/// Where each key has one writer that has been answered: the store must hold each key's newest acknowledged write. Both are
-/// revisions by key; keys of others may be held, too.
+/// Checks that the store has the latest acknowledged write of each key. This applies when each key has a single writer
+/// with no pending write. Both maps contain revisions by key, and the store may have additional keys.
 pub fn check_newest(
     acknowledged: &BTreeMap<String, u64>,
     stored_revisions: &BTreeMap<String, u64>,
@@ -73,7 +72,7 @@ pub fn check_newest(
     Ok(())
 }
 
-/// The state must be what the writes, in order of revision, leave behind.
+/// Checks that the state equals the result of applying the writes in revision order.
 pub fn check_state(stored: &[Write], state: &BTreeMap<String, u64>) -> Result<(), Violation> {
     let mut ordered: Vec<&Write> = stored.iter().collect();
     ordered.sort_by_key(|write| write.revision);

@@ -1,11 +1,11 @@
-//! Leases with fencing tokens: one holder at a time, each later one with a greater token, and whoever guards a resource by
-//! the token never takes an older holder's write after a newer one's.
+//! Checker for leases with fencing tokens. A lease has one holder at a time, each later holder has a greater token, and
+//! a guarded resource never accepts an older holder's write after a newer one's.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// A time in which somebody believed to hold the lease, by one clock for all.
+/// A period in which a client believed that it held the lease, measured on a common clock.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tenure {
     pub holder: String,
@@ -14,7 +14,7 @@ pub struct Tenure {
     pub until_ms: u64,
 }
 
-/// A write that the guarded resource took.
+/// A write that the guarded resource accepted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Guarded {
     pub revision: u64,

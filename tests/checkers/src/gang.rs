@@ -1,4 +1,4 @@
-//! Pods that only come together: as long as too few of a group have room, none has a node.
+//! Checker for gang scheduling: no pod of a group is bound until enough of them fit.
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("only {placed} pods of a group are bound, but its minimum is {least}")]
@@ -7,7 +7,8 @@ pub struct PartialGang {
     pub least: i64,
 }
 
-/// Holds between the scheduler's plans, as long as nobody takes pods away.
+/// Checks that either none or at least the minimum number of a group's pods are bound. This holds between scheduler
+/// plans as long as no pods are deleted.
 pub fn all_or_none(placed: i64, least: i64) -> Result<(), PartialGang> {
     if placed > 0 && placed < least {
         return Err(PartialGang { placed, least });

@@ -1,18 +1,18 @@
-//! What clients asked and what they were answered.
+//! Jepsen-style histories: the invocations and completions of client operations on registers.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// A register's value; `None` where the key does not exist.
+/// The value of a register, or `None` if the key does not exist.
 pub type Value = Option<u64>;
 
-/// What a client asks of one key.
+/// An operation that a client invokes on one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Action {
     Read,
-    /// Sets the value; `null` deletes.
+    /// Sets the value. `null` deletes the key.
     Write(Value),
     /// Sets `new` if the value is `expected`.
     CompareAndSwap {
@@ -21,23 +21,24 @@ pub enum Action {
     },
 }
 
-/// What a client was answered.
+/// The completion of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Outcome {
-    /// A write or swap was done.
+    /// The write or compare-and-swap took effect.
     Done,
-    /// A read's answer.
+    /// The value that a read returned.
     Read(Value),
-    /// The swap's expectation did not hold.
+    /// The compare-and-swap did not find the expected value.
     Mismatch,
-    /// Certainly not carried out (refused, or never sent). Says nothing about the value.
+    /// The operation definitely had no effect, because it was rejected or never sent. This reveals nothing about the
+    /// value.
     Failed,
-    /// No answer: carried out at any later time, or never.
+    /// There was no response (Jepsen's `:info`). The operation may take effect at any later time, or never.
     Unknown,
 }
 
-/// One line of a history. Position in the history is time.
+/// One event of a history. Its position in the history serves as time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
     pub client: u64,
@@ -53,19 +54,20 @@ pub enum Step {
     Return(Outcome),
 }
 
-/// Invocations and returns in the order in which they happened.
+/// Invocations and completions in real-time order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct History {
     pub events: Vec<Event>,
 }
 
-/// An invocation with its return.
+/// An invocation paired with its completion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Operation {
     pub client: u64,
     pub action: Action,
     pub outcome: Outcome,
-    /// Positions in the history. An unknown outcome never returns: `usize::MAX`.
+    /// Positions of the invocation and the completion in the history. `returned` is `usize::MAX` if the outcome is
+    /// unknown.
     pub invoked: usize,
     pub returned: usize,
 }
@@ -118,11 +120,11 @@ impl History {
         });
     }
 
-    /// Pairs invocations with returns, by key, in order of invocation. What is still open at the
-    /// end has an unknown outcome.
+    /// Pairs invocations with completions, and returns them by key in invocation order. An operation that is still
+    /// pending at the end has an unknown outcome.
     pub fn operations(&self) -> Result<BTreeMap<String, Vec<Operation>>, HistoryError> {
         let mut operations: BTreeMap<String, Vec<Operation>> = BTreeMap::new();
-        // Client → key and index of its open operation.
+        // The key and index of each client's pending operation.
         let mut open: BTreeMap<u64, (&str, usize)> = BTreeMap::new();
         for (position, event) in self.events.iter().enumerate() {
             let client = event.client;
@@ -169,18 +171,18 @@ impl History {
         Ok(operations)
     }
 
-    /// Writes one JSON object a line, for other checkers and for golden files.
+    /// Serializes the history as one JSON object per line, for other checkers and for golden files.
     pub fn to_lines(&self) -> String {
         let mut text = String::new();
         for event in &self.events {
-            // Events hold nothing that JSON cannot.
+            // Serializing an event cannot fail.
             text.push_str(&serde_json::to_string(event).unwrap_or_default());
             text.push('\n');
         }
         text
     }
 
-    /// Reads [`History::to_lines`]; empty lines and those that begin with `#` are skipped.
+    /// Parses the output of [`History::to_lines`]. Empty lines and lines that start with `#` are skipped.
     pub fn from_lines(text: &str) -> Result<History, HistoryError> {
         let mut events = Vec::new();
         for (index, line) in text.lines().enumerate() {

@@ -1,34 +1,36 @@
-//! Jobs: what has ended is counted once, never more runs, ends well or fails than is allowed, and an end is final. CronJobs: a
-//! time has one Job, and Jobs that exclude each other do not run together.
+//! Checkers for Jobs and CronJobs.
+//!
+//! A Job counts each finished pod once, stays within its parallelism, completions and backoff limit, and never changes
+//! its final outcome. A CronJob creates one Job per scheduled time, and respects its concurrency policy.
 
 use std::collections::BTreeMap;
 
-/// How a Job has ended, or is about to.
+/// The final outcome that a Job has reached or is about to reach.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     Complete,
     Failed,
 }
 
-/// A Job at one moment.
+/// The state of a Job at one point in time.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
-    /// As many as its status counts, with those that are only noted there.
+    /// The counts in the Job's status, including `uncountedTerminatedPods`.
     pub succeeded: i64,
     pub failed: i64,
-    /// Pods that are to run.
+    /// Number of active pods.
     pub active: i64,
-    /// Pods that ended well, as the nodes tell it.
+    /// Number of pods that actually succeeded on the nodes.
     pub done: i64,
     pub verdict: Option<Verdict>,
 }
 
-/// What it may come to.
+/// The limits in a Job's spec.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// `None`: the first pod that ends well is enough.
+    /// Required completions. `None` means that one successful pod is enough.
     pub completions: Option<i64>,
-    /// The most at any time so far.
+    /// The highest parallelism that the Job has had so far.
     pub parallelism: i64,
     pub back_off: i64,
 }
@@ -66,7 +68,7 @@ pub enum Violation {
     Concurrent { running: Vec<String> },
 }
 
-/// Holds while nobody but the Job takes its pods away.
+/// Checks a Job against its limits. This holds as long as only the Job controller deletes its pods.
 pub fn within(progress: &Progress, limits: &Limits) -> Result<(), Violation> {
     let Limits {
         completions,
@@ -91,7 +93,7 @@ pub fn within(progress: &Progress, limits: &Limits) -> Result<(), Violation> {
             completions,
         });
     }
-    // Those that run beside the one that is too many go with it.
+    // Pods that run concurrently with the one that exceeds the backoff limit fail with it.
     if failed > back_off + parallelism {
         return Err(Violation::TooManyFailures {
             failed,
@@ -102,7 +104,7 @@ pub fn within(progress: &Progress, limits: &Limits) -> Result<(), Violation> {
     counted_once(progress)
 }
 
-/// Holds whatever befalls the pods.
+/// Checks that no succeeded pod is counted twice. This holds under any pod disruption.
 pub fn counted_once(progress: &Progress) -> Result<(), Violation> {
     let Progress {
         succeeded, done, ..
@@ -113,7 +115,7 @@ pub fn counted_once(progress: &Progress) -> Result<(), Violation> {
     Ok(())
 }
 
-/// An end that was told stays.
+/// Checks that a Job's outcome does not change once it is reported.
 pub fn is_final(before: Option<Verdict>, now: Option<Verdict>) -> Result<(), Violation> {
     match before {
         Some(before) if now != Some(before) => Err(Violation::NotFinal { before, now }),
@@ -121,7 +123,7 @@ pub fn is_final(before: Option<Verdict>, now: Option<Verdict>) -> Result<(), Vio
     }
 }
 
-/// Of a Job that replaces only pods that have ended, no index runs twice, counted on the nodes.
+/// Checks that no completion index runs twice on the nodes. This applies to a Job that replaces only terminated pods.
 pub fn unique_indexes(running: impl IntoIterator<Item = i64>) -> Result<(), Violation> {
     let mut indexes: Vec<i64> = running.into_iter().collect();
     indexes.sort_unstable();
@@ -131,7 +133,8 @@ pub fn unique_indexes(running: impl IntoIterator<Item = i64>) -> Result<(), Viol
     }
 }
 
-/// Takes in the Jobs of a CronJob by name, which says their time, and uid. `seen` remembers all that there ever were.
+/// Checks that a CronJob never has two Jobs for one scheduled time. `jobs` maps Job names, which encode the time, to
+/// UIDs. `seen` accumulates all Jobs across calls.
 pub fn one_job_per_schedule(
     seen: &mut BTreeMap<String, String>,
     jobs: &BTreeMap<String, String>,
@@ -149,7 +152,7 @@ pub fn one_job_per_schedule(
     Ok(())
 }
 
-/// Jobs that exclude each other: those that have not ended and that nobody has told to go.
+/// Checks that at most one Job is active, that is, neither finished nor being deleted.
 pub fn no_concurrent_jobs(running: Vec<String>) -> Result<(), Violation> {
     if running.len() > 1 {
         return Err(Violation::Concurrent { running });

@@ -1,34 +1,35 @@
-//! Whether what clients and servers saw can be true: histories and the properties they must have.
+//! Checkers that verify recorded histories against consistency and safety properties.
 //!
-//! In: recorded histories, from the simulator or from real processes. Out: a verdict, and for a
-//! violation the shortest account of it. The simulator and the fault harness share these checks, so
-//! that a property means the same in both.
+//! The input is a history from the simulator or from real processes. The output is a verdict, with a minimal
+//! description of any violation. The simulator and the chaos tests share these checkers, so a property means the same
+//! in both.
 //!
-//! - [`history`]: operations of concurrent clients on registers, with outcomes that may be unknown
-//! - [`linearizability`]: is there an order of them that explains every answer (Wing and Gong's
-//!   search with Lowe's memory of visited states)
-//! - [`watch`]: a watch delivers every change once, in order, also across resumptions; what is compacted is
-//!   listed anew, and the watcher's view is the state
-//! - [`listing`]: a list's pages are what there was at one revision, or say that they are not
-//! - [`durability`]: no acknowledged write is lost
-//! - [`consensus`]: one leader a term, equal states at equal indexes, an agreed level that never falls
-//! - [`append`], [`counter`]: lists that are appended to and counters that are added to lose nothing and invent nothing
-//! - [`fencing`]: a lease has one holder at a time, whose token keeps older ones out
-//! - [`pod_lifetime`]: a pod runs once, and not after its end
-//! - [`statefulset`]: a StatefulSet's pod never lives twice, counted on nodes; its pods go one by one
-//! - [`job`]: Jobs count what ends once and stay within their limits; a CronJob's time has one Job
-//! - [`daemonset`]: a DaemonSet has a pod on each node, and rolls within its bounds
-//! - [`storage`]: a volume has one claim, and nobody gets another one's data
-//! - [`dra`]: no device is given twice, nor more of a shared one than it has; a pod on a node has its devices there
-//! - [`budget`]: evictions leave enough pods, and quotas are kept
-//! - [`gang`]: pods that only come together do
-//! - [`autoscaling`]: an autoscaler's sizes stay in their bounds and grow step by step
-//! - [`traffic`]: what proxies do with requests, hosts and limits
-//! - [`mtls`]: a strict mesh has nothing in the clear, no wrong identity, no certificate that has run out
-//! - [`configuration`]: what clients of a configuration protocol hold, and by which version requests are served
+//! - [`history`]: operations of concurrent clients on registers, with outcomes that may be unknown.
+//! - [`linearizability`]: an order of the operations explains every response (Wing and Gong's search with Lowe's
+//!   memoization).
+//! - [`watch`]: a watch delivers every change once and in order, including across resumptions. After a compaction the
+//!   client relists, and its view matches the state.
+//! - [`listing`]: the pages of a list are consistent at one revision, unless the continue token expired.
+//! - [`durability`]: no acknowledged write is lost.
+//! - [`consensus`]: at most one leader per term, equal state at equal indexes, and a cluster version that never
+//!   decreases.
+//! - [`append`], [`counter`]: list appends and counter increments are neither lost nor invented.
+//! - [`fencing`]: a lease has one holder at a time, whose token fences off earlier holders.
+//! - [`pod_lifetime`]: a pod never runs twice at once, or starts after its deletion.
+//! - [`statefulset`]: at most one pod runs under each name, and pods are replaced one at a time.
+//! - [`job`]: Jobs count each pod once and stay within their limits, and a CronJob creates one Job per scheduled time.
+//! - [`daemonset`]: a DaemonSet has one pod per node, and rolls out within its bounds.
+//! - [`storage`]: a volume is bound to one claim, and no claim sees another's data.
+//! - [`dra`]: no device is overallocated, and a bound pod's devices are on its node.
+//! - [`budget`]: evictions respect disruption budgets, and usage stays within quotas.
+//! - [`gang`]: the pods of a gang are bound together or not at all.
+//! - [`autoscaling`]: an autoscaler's replica count stays within its bounds and its scale-up rate.
+//! - [`traffic`]: proxies handle requests, hosts and circuit breakers correctly.
+//! - [`mtls`]: a STRICT mesh has no plaintext, wrong identities or expired certificates.
+//! - [`configuration`]: xDS clients converge, and each request is served by one route version.
 //!
-//! Invariants: pure and deterministic; every search has a named limit and says when it met it.
-//! Deliberately absent: recording, and anything that knows how histories come to be.
+//! All checkers are pure and deterministic. Every search has a named limit, and reports when it reaches it. Out of
+//! scope: recording histories, and any knowledge of how they are produced.
 
 #![forbid(unsafe_code)]
 

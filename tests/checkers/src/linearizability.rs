@@ -1,32 +1,32 @@
-//! Linearizability of registers: is there one order of all operations, each between its invocation
-//! and its return, that explains every answer?
+//! Linearizability checker for registers: searches for a total order of the operations, each between its invocation and
+//! its completion, that explains every response.
 //!
-//! Wing and Gong's depth-first search with Lowe's memory of visited configurations ("Testing for
-//! linearizability", 2017), key by key, since a history is linearizable exactly when that of each
-//! key is (Herlihy and Wing's locality).
+//! It uses Wing and Gong's depth-first search with Lowe's memoization of visited configurations ("Testing for
+//! linearizability", 2017). Each key is checked separately, because a history is linearizable exactly when the history
+//! of each key is (Herlihy and Wing's locality property).
 //!
-//! Operations with unknown outcome may take effect at any time after their invocation, or never. It
-//! suffices to let them take effect immediately before an operation whose answer cannot be
-//! explained otherwise: before a write their effect would be overwritten unseen, and before an
-//! answer that the present value explains they can wait. So they cost nothing until they are needed.
+//! An operation with an unknown outcome may take effect at any time after its invocation, or never. It is enough to let
+//! it take effect immediately before an operation whose response cannot be explained otherwise: before a write, its
+//! effect would be overwritten unobserved, and before a response that the current value explains, it can be postponed.
+//! Such operations therefore cost nothing until they are needed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::history::{Action, History, HistoryError, Operation, Outcome, Value};
 
-/// Configurations that the search of one key remembers: at some 200 bytes each, 200 MB. Histories
-/// of our workloads need thousands.
+/// Maximum number of configurations memoized for one key. At about 200 bytes each, this is 200 MB. The histories of
+/// Trireme's workloads need thousands.
 pub const MAX_CONFIGURATIONS: usize = 1_000_000;
 
-/// Comparisons of configurations in the search of one key: some seconds.
+/// Maximum number of configuration comparisons for one key, which take a few seconds.
 pub const MAX_COMPARISONS: usize = 10_000_000;
 
-/// Why a history is not accepted.
+/// The reason why a history is not accepted.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Violation {
     #[error("the history is malformed: {0}")]
     Malformed(#[from] HistoryError),
-    /// However the operations are ordered, at most `explained` of `total` answers hold together.
+    /// No order of the operations explains more than `explained` of the `total` responses.
     #[error(
         "key {key:?} is not linearizable: {explained} of {total} operations can be ordered, then the value is one of {values:?} and none of these can be next: {stuck:?}"
     )]
@@ -34,9 +34,9 @@ pub enum Violation {
         key: String,
         explained: usize,
         total: usize,
-        /// Values that the key can have after the longest explanations.
+        /// The values that the key can have after the longest valid prefixes.
         values: BTreeSet<Value>,
-        /// The operations that had to come next.
+        /// The operations that would have to come next.
         stuck: Vec<Operation>,
     },
     #[error(
@@ -45,7 +45,7 @@ pub enum Violation {
     Undecided { key: String },
 }
 
-/// Checks every key of a history. Keys that `initial` does not name start out absent.
+/// Checks every key of a history. Keys that are not in `initial` start out absent.
 pub fn check(history: &History, initial: &BTreeMap<String, u64>) -> Result<(), Violation> {
     for (key, operations) in history.operations()? {
         check_key(&key, &operations, initial.get(&key).copied())?;
@@ -53,7 +53,7 @@ pub fn check(history: &History, initial: &BTreeMap<String, u64>) -> Result<(), V
     Ok(())
 }
 
-/// Checks one key's operations, which must be in order of invocation.
+/// Checks the operations on one key, which must be in invocation order.
 pub fn check_key(key: &str, operations: &[Operation], initial: Value) -> Result<(), Violation> {
     let mut search = Search::new(operations, initial);
     match search.run() {
@@ -77,10 +77,10 @@ enum Verdict {
     Exhausted,
 }
 
-/// Unknown operations that have taken effect: how many of each class, without zeros.
+/// The unknown operations that have taken effect, as a nonzero count per class.
 type Used = Vec<(u32, u32)>;
 
-/// Where the search stands: which operations have taken effect, and the value.
+/// A search state: which operations have taken effect, and the resulting value.
 #[derive(Clone)]
 struct Configuration {
     frontier: Frontier,
@@ -89,9 +89,9 @@ struct Configuration {
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Frontier {
-    /// All completed operations before this one have taken effect,
+    /// All completed operations before this index have taken effect.
     first: u32,
-    /// and these behind it, in order.
+    /// Sorted indexes of the later operations that have also taken effect.
     beyond: Vec<u32>,
     value: Value,
 }
@@ -102,21 +102,21 @@ impl Frontier {
     }
 }
 
-/// Unknown operations that ask for the same. Which of those that were invoked takes effect makes
-/// no difference, so they are used in order of invocation.
+/// A class of unknown operations with the same action. They are interchangeable once invoked, so they are used in
+/// invocation order.
 struct Class {
     action: Action,
     invoked: Vec<usize>,
 }
 
 struct Search {
-    /// Operations with known outcome that were carried out, in order of invocation.
+    /// The operations that took effect with a known outcome, in invocation order.
     completed: Vec<Operation>,
     classes: Vec<Class>,
-    /// Classes by the value that they set.
+    /// The classes, indexed by the value that they write.
     setters: BTreeMap<Value, Vec<u32>>,
-    /// What was tried in vain. From the same place more used operations help no more than fewer,
-    /// so only what no other entry is contained in is kept.
+    /// Memo of failed configurations. At the same frontier, having used more unknown operations never helps, so only
+    /// the minimal sets are kept.
     failed: BTreeMap<Frontier, Vec<Used>>,
     memoized: usize,
     comparisons_left: usize,
@@ -140,7 +140,7 @@ fn one_more(used: &Used, class: u32) -> Used {
     used
 }
 
-/// Whether everything in `less` is in `more` as well.
+/// Returns true if `less` is a sub-multiset of `more`.
 fn contained(less: &Used, more: &Used) -> bool {
     less.iter().all(|(class, n)| count(more, *class) >= *n)
 }
@@ -151,7 +151,7 @@ impl Search {
         let mut classes: Vec<Class> = Vec::new();
         for operation in operations {
             match (operation.outcome, operation.action) {
-                // Neither says anything about the value.
+                // Failed operations and unknown reads reveal nothing about the value.
                 (Outcome::Failed, _) | (Outcome::Unknown, Action::Read) => {}
                 (Outcome::Unknown, action) => {
                     match classes.iter_mut().find(|class| class.action == action) {
@@ -194,7 +194,7 @@ impl Search {
             },
             used: Used::new(),
         };
-        // The alternatives that are left at each depth.
+        // The remaining alternatives at each depth.
         let mut stack = vec![vec![start]];
         while let Some(alternatives) = stack.last_mut() {
             let Some(configuration) = alternatives.pop() else {
@@ -211,10 +211,10 @@ impl Search {
                 return Verdict::Exhausted;
             }
             let mut next = self.successors(&configuration);
-            // Each step makes the depth larger, so whenever this is met again, its successors
-            // have been tried: it can be remembered as failed from now on.
+            // Every step increases the depth, so this configuration can be reached again only after all its successors
+            // have been tried. It can therefore be memoized as failed now.
             self.memoize(configuration);
-            // The earliest return first: that is most often the order in which things happened.
+            // Try the earliest completion first, because that is most often the actual order.
             next.reverse();
             stack.push(next);
         }
@@ -241,10 +241,10 @@ impl Search {
         self.memoized += 1;
     }
 
-    /// The configurations one completed operation later.
+    /// Returns the configurations that result from linearizing one more completed operation.
     fn successors(&mut self, from: &Configuration) -> Vec<Configuration> {
         let frontier = &from.frontier;
-        // Whatever comes next takes effect before the earliest open return.
+        // The next operation must take effect before the earliest pending completion.
         let mut candidates = Vec::new();
         let mut earliest_return = usize::MAX;
         for (index, operation) in (frontier.first..).zip(&self.completed[frontier.first as usize..])
@@ -270,8 +270,8 @@ impl Search {
             self.deepest_values.insert(frontier.value);
         }
         let mut next = Vec::new();
-        // An answer that the present value explains changes nothing, so it can as well be given
-        // now: no alternative to it can succeed where this fails.
+        // A response that the current value explains changes nothing, so it can be linearized immediately. If that
+        // fails, no alternative can succeed.
         let explained = candidates.iter().find(|index| {
             let operation = operation(index);
             match (operation.action, operation.outcome) {
@@ -289,7 +289,7 @@ impl Search {
         for index in candidates {
             self.linearize(from, index, earliest_return, &mut next);
         }
-        // Fewer unknown operations first: where those fail, more of them need not be tried.
+        // Try fewer unknown operations first. If that fails, supersets need not be tried.
         next.sort_by_key(|configuration| {
             let used = configuration.used.iter();
             used.map(|(_, count)| *count).sum::<u32>()
@@ -297,7 +297,7 @@ impl Search {
         next
     }
 
-    /// Lets a completed operation take effect, after as few unknown ones as its answer needs.
+    /// Linearizes a completed operation after the fewest unknown operations that its response requires.
     fn linearize(
         &self,
         from: &Configuration,
@@ -318,7 +318,7 @@ impl Search {
                 .take_while(|(first, index)| first == *index)
                 .count();
             frontier.beyond.drain(..passed);
-            // A history with more operations than u32 holds does not fit into memory.
+            // The cast is safe, because a history with more than `u32::MAX` operations would not fit in memory.
             frontier.first += passed as u32;
             next.push(Configuration { frontier, used });
         };
@@ -347,20 +347,20 @@ impl Search {
                     reached(used, new);
                 }
             }
-            // History::operations refuses other outcomes of reads.
+            // `History::operations` rejects other outcomes of reads.
             (Action::Read, _) => {}
         }
     }
 
-    /// What can have been used once unknown operations, all invoked before position `before`, have
-    /// made `from` into `wanted`.
+    /// Returns each way in which unknown operations invoked before position `before` can change the value from `from`
+    /// to `wanted`, as the resulting `Used` set.
     fn ways_to(&self, wanted: Value, from: Value, used: &Used, before: usize) -> Vec<Used> {
         if wanted == from {
             return vec![used.clone()];
         }
         let mut ways = Vec::new();
-        // Backwards along swaps: a value that is needed, what is used from there to `wanted`, and
-        // the values on that path, since coming back to one is a detour.
+        // Search backwards along compare-and-swaps. Each entry has a required value, the operations used from there to
+        // `wanted`, and the values on that path, which must not be revisited.
         let mut needs = vec![(wanted, used.clone(), vec![wanted])];
         while let Some((needed, used, path)) = needs.pop() {
             for index in self.setters.get(&needed).into_iter().flatten() {

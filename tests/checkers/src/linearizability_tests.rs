@@ -1,9 +1,10 @@
-//! The search against brute force, against generated executions, and at the size of our workloads.
+//! Tests of the linearizability search: against brute force, on generated executions, and at the size of real
+//! workloads.
 
 use super::*;
 use crate::history::Step;
 
-/// A small generator (xorshift), so that failures repeat.
+/// A small xorshift generator, so that failures are reproducible.
 struct Random(u64);
 
 impl Random {
@@ -15,9 +16,9 @@ impl Random {
     }
 }
 
-/// Runs clients against a true register and records what they see. Each operation takes effect at
-/// a random time between its invocation and its return; some answers are lost. Values are drawn
-/// from 1 to `values`, or with 0 are different for every write, as our workloads make them.
+/// Runs clients against a correct register and records the history. Each operation takes effect at a random time
+/// between its invocation and its completion, and some responses are lost. Values range from 1 to `values`. If that is
+/// 0, every write has a unique value, as in the real workloads.
 fn execution(
     seed: u64,
     clients: u64,
@@ -34,7 +35,7 @@ fn execution(
     let mut random = Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
     let mut history = History::default();
     let mut states = vec![State::Idle; clients as usize];
-    // Operations whose answer was lost before they took effect; they may still.
+    // Operations whose response was lost before they took effect. They may still take effect later.
     let mut indeterminate: Vec<Action> = Vec::new();
     let mut register: Value = None;
     let mut invoked = 0;
@@ -105,7 +106,7 @@ fn operations(history: &History) -> Vec<Operation> {
         .unwrap_or_default()
 }
 
-/// Every order of every subset of the unknown operations: slow and obviously right.
+/// Tries every order of the operations with every subset of the unknown ones. Slow, but obviously correct.
 fn brute_force(operations: &[Operation], done: u64, value: Value) -> bool {
     let open = |index: usize| done & (1 << index) == 0;
     let is_unknown = |o: &Operation| o.outcome == Outcome::Unknown;
@@ -164,7 +165,7 @@ fn agrees_with_brute_force_on_corrupted_executions() {
     for seed in 0..4000 {
         let mut history = execution(seed, 4, 9, 2, 25);
         let mut random = Random(seed + 17);
-        // Damage: some answers become others.
+        // Corrupt some of the responses.
         for event in &mut history.events {
             if random.below(6) != 0 {
                 continue;
@@ -192,7 +193,7 @@ fn agrees_with_brute_force_on_corrupted_executions() {
             bad += 1;
         }
     }
-    // The comparison means something only when both verdicts are frequent.
+    // The comparison is meaningful only if both verdicts are frequent.
     assert!(
         good > 500 && bad > 500,
         "{good} valid and {bad} invalid histories"
@@ -214,12 +215,12 @@ fn a_thousand_operations_by_ten_clients_need_few_configurations() {
 
 #[test]
 fn one_wrong_response_among_a_thousand_operations_is_found() {
-    // With few values and lost answers almost anything can be explained, so there it is the
-    // true executions above that count.
+    // With few values and lost responses, almost any history can be explained. That combination is covered by the valid
+    // executions above.
     for seed in 0..10 {
         for (values, lost_percent) in [(0, 0), (0, 5), (0, 20), (5, 0)] {
             let mut history = execution(seed, 10, 1000, values, lost_percent);
-            // An old value is read: the first one that was ever read.
+            // Inject a stale read that returns the first value ever read.
             let old = history.events.iter().find_map(|event| match event.step {
                 Step::Return(Outcome::Read(Some(value))) if values == 0 => Some(value),
                 _ => None,

@@ -1,4 +1,5 @@
-//! Lists in pages: each page is what there was at its revision, and together they cover the collection once.
+//! Checker for paginated lists: each page matches the state at its revision, and together the pages cover the
+//! collection exactly once.
 
 use std::collections::BTreeMap;
 
@@ -6,27 +7,27 @@ use serde::{Deserialize, Serialize};
 
 use crate::watch::Write;
 
-/// What one request of a list was answered.
+/// The response to one list request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Page {
-    /// Of which the page says that it is.
+    /// The revision that the page reports.
     pub revision: u64,
     /// Keys and values, in the order received.
     pub items: Vec<(String, u64)>,
-    /// More is to come.
+    /// True if the page has a continue token.
     pub more: bool,
-    /// The token of the page before was refused as expired; this one goes on with the token that came
-    /// with the refusal, at a newer revision.
+    /// True if the previous continue token had expired, and this page uses the replacement token from the 410 Gone
+    /// response, at a newer revision.
     #[serde(default)]
     pub after_expiry: bool,
 }
 
-/// One list of a prefix of the keys, from its first page on.
+/// One list of a key prefix, starting with its first page.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listing {
     pub name: String,
     pub prefix: String,
-    /// Items asked for on a page; 0: all.
+    /// The requested page size. 0 means no limit.
     pub limit: usize,
     pub pages: Vec<Page>,
 }
@@ -70,7 +71,7 @@ pub enum Violation {
     },
 }
 
-/// Keys with their values at a revision, of those with a prefix.
+/// Returns the keys with a prefix and their values at a revision.
 pub(crate) fn state_at<'a>(
     writes: &'a [Write],
     prefix: &str,
@@ -92,7 +93,7 @@ pub(crate) fn state_at<'a>(
     present.collect()
 }
 
-/// The first key whose value is not the one expected: key, found, expected.
+/// Returns the first key whose value differs, as (key, found, expected).
 pub(crate) fn first_difference<'a>(
     found: &BTreeMap<&'a str, u64>,
     expected: &BTreeMap<&'a str, u64>,
@@ -104,11 +105,10 @@ pub(crate) fn first_difference<'a>(
         .find(|(_, found, expected)| found != expected)
 }
 
-/// Checks a list, of which the last pages may never have been asked for. `compacted` is the revision
-/// before which nothing could be read in the end.
+/// Checks a list, whose last pages may never have been requested. `compacted` is the store's final compacted revision.
 pub fn check(listing: &Listing, writes: &[Write], compacted: u64) -> Result<(), Violation> {
     let list = || listing.name.clone();
-    // Where the page before ended: its revision and last key.
+    // The revision and the last key of the previous page.
     let mut before: Option<(u64, String)> = None;
     for page in &listing.pages {
         let full = page.items.len() == listing.limit;
@@ -221,7 +221,7 @@ mod tests {
         let first = page(4, &[("a/x", 1), ("a/y", 2)], true);
         let second = page(4, &[("a/z", 4)], false);
         assert_eq!(verdict(2, vec![first.clone(), second], 0), Ok(()));
-        // One that was given up.
+        // An abandoned list is valid.
         assert_eq!(verdict(2, vec![first], 0), Ok(()));
     }
 
@@ -246,7 +246,7 @@ mod tests {
     #[test]
     fn every_invalid_page_is_found() {
         let one = |page| verdict(0, vec![page], 0).unwrap_err();
-        // Left out, outdated, and there no more.
+        // A missing key, a stale value, and a deleted key.
         assert!(matches!(
             one(page(4, &[("a/x", 1), ("a/z", 4)], false)),
             Violation::Differs { key, found: None, .. } if key == "a/y"

@@ -1,27 +1,27 @@
-//! What holds in a mesh that asks for mutual TLS everywhere, whatever is rolled out, rotated or cut off: nothing travels
-//! in the clear, a request reaches only whom it is for, its server is told truly who calls, and no certificate runs out
-//! while a quorum of servers lives. While a mesh is still permissive, who has no identity is let in, and taken for nobody.
+//! Checker for a mesh with STRICT mTLS. Under any rollout, CA rotation or partition: no traffic is plaintext, a request
+//! reaches only its intended workload, the server receives the caller's true identity, and no certificate expires while
+//! the servers have a quorum. In PERMISSIVE mode, plaintext clients are admitted without an identity.
 
-/// Begins a record of TLS' handshake.
+/// First byte of a TLS handshake record.
 const TLS_HANDSHAKE: u8 = 0x16;
 
-/// Something that was seen. Workloads are named by their identities.
+/// An observation in the mesh. Workloads are named by their SPIFFE identities.
 #[derive(Clone, Copy, Debug)]
 pub enum Observation<'a> {
-    /// A proxy began to speak to another workload.
+    /// A proxy sent the first byte of a connection to another workload.
     Wire { from: &'a str, first_byte: u8 },
-    /// An application got a request.
+    /// An application received a request.
     Request {
-        /// Who sent it; none is somebody without a proxy.
+        /// The actual caller, or `None` for a client without a sidecar.
         caller: Option<&'a str>,
-        /// Who the application is told that it was.
+        /// The caller identity that the proxy forwarded to the application.
         forwarded: Option<&'a str>,
         meant_for: &'a str,
         reached: &'a str,
-        /// The mesh lets in who has no identity, or not every proxy can have heard yet that it does no more.
+        /// True if the mesh is PERMISSIVE, or the switch to STRICT may not have reached every proxy yet.
         permissive: bool,
     },
-    /// A proxy had a certificate.
+    /// A proxy's current certificate.
     Certificate {
         holder: &'a str,
         names: &'a str,
@@ -29,7 +29,7 @@ pub enum Observation<'a> {
     },
 }
 
-/// Why that must not be.
+/// Returns a description of the violation if an observation is not allowed.
 pub fn violation(observation: Observation<'_>) -> Option<String> {
     Some(match observation {
         Observation::Wire { from, first_byte } if first_byte != TLS_HANDSHAKE => {

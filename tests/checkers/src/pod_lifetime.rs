@@ -1,19 +1,20 @@
-//! Pods live once: no pod's container runs in two places at a time, and none starts after its pod is gone.
+//! Checker for pod lifetimes: a pod's container never runs twice at the same time, and never starts after the pod is
+//! deleted.
 
 use serde::{Deserialize, Serialize};
 
-/// A container's process as it was seen, by one clock for all.
+/// The observed lifetime of a container process, measured on a common clock.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProcessLifetime {
-    /// The pod's uid.
+    /// The pod's UID.
     pub pod: String,
     pub process: i32,
     pub from_ms: u64,
-    /// When it was seen last.
+    /// When the process was last observed.
     pub until_ms: u64,
 }
 
-/// When the API had told that a pod is there no more.
+/// The time at which the API reported that a pod was deleted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Deletion {
     pub pod: String,
@@ -31,7 +32,7 @@ pub enum Violation {
     Again { life: ProcessLifetime, gone_ms: u64 },
 }
 
-/// Checks pods of one container each.
+/// Checks the lifetimes of single-container pods.
 pub fn check(lives: &[ProcessLifetime], gone: &[Deletion]) -> Result<(), Violation> {
     let mut lives: Vec<&ProcessLifetime> = lives.iter().collect();
     lives.sort_by(|a, b| (&a.pod, a.from_ms).cmp(&(&b.pod, b.from_ms)));

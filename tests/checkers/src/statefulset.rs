@@ -1,9 +1,9 @@
-//! StatefulSets: a pod's name has one life at a time, wherever it runs; where the order counts, pods come, go and change one by
-//! one; and those below the partition stay as they are.
+//! Checkers for StatefulSets: at most one pod runs under each name, ordered pods are created, deleted and updated one
+//! at a time, and pods below the partition are not updated.
 
 use std::collections::BTreeMap;
 
-/// A pod whose containers run on a node, whatever the API says of it.
+/// A pod whose containers are running on a node, regardless of its state in the API.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Running {
     pub name: String,
@@ -11,12 +11,12 @@ pub struct Running {
     pub node: String,
 }
 
-/// A pod of one set, as the API has it.
+/// A pod of a StatefulSet, as stored in the API.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
     pub index: i64,
     pub uid: String,
-    /// It serves, and nobody has told it to go.
+    /// True if the pod is ready and not being deleted.
     pub available: bool,
 }
 
@@ -36,7 +36,7 @@ pub enum Violation {
     BelowPartition { index: i64, partition: i64 },
 }
 
-/// No name runs twice, counted on the nodes.
+/// Checks that no two pods with the same name are running on the nodes.
 pub fn at_most_one(running: &[Running]) -> Result<(), Violation> {
     let mut by_name: BTreeMap<&str, &Running> = BTreeMap::new();
     for one in running {
@@ -50,8 +50,8 @@ pub fn at_most_one(running: &[Running]) -> Result<(), Violation> {
     Ok(())
 }
 
-/// Of pods that come and go one by one, from `first` up to the last that there is, at most one does not serve. True as long as
-/// nobody else takes any.
+/// Checks that at most one pod from ordinal `first` to the highest existing one is unavailable. This holds for an
+/// ordered StatefulSet as long as nothing else deletes its pods.
 pub fn in_order(first: i64, members: &[Member]) -> Result<(), Violation> {
     let Some(last) = members.iter().map(|it| it.index).max() else {
         return Ok(());
@@ -68,7 +68,7 @@ pub fn in_order(first: i64, members: &[Member]) -> Result<(), Violation> {
     Ok(())
 }
 
-/// Pods that were there before and lie below the partition are the same now. `partition` is a pod's number.
+/// Checks that the pods below the partition have not been replaced. `partition` is an absolute pod ordinal.
 pub fn unchanged_below_partition(
     partition: i64,
     before: &[Member],
@@ -136,7 +136,7 @@ mod tests {
                 last: 7
             })
         );
-        // One that is not there at all is missing, too.
+        // A pod that does not exist also counts as unavailable.
         assert!(in_order(4, &pods([true, false, true])).is_err());
     }
 

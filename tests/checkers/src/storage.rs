@@ -1,14 +1,14 @@
-//! Claims and volumes: a volume has one claim, and what that has written there nobody else gets to see; a claim that a pod
-//! mounts stays, and so does what is to be retained.
+//! Checkers for PersistentVolumes and claims: a volume is bound to one claim, no other claim sees its data, and mounted
+//! claims and retained objects are not deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A claim that has its volume for good.
+/// A completed binding of a claim to a volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Binding {
-    /// Uid of the claim.
+    /// UID of the claim.
     pub claim: String,
-    /// Uid of the volume.
+    /// UID of the volume.
     pub volume: String,
 }
 
@@ -36,20 +36,20 @@ pub enum Violation {
     NotAttached { pod: String, node: String },
 }
 
-/// Whose data each volume holds, by uids. Nobody forgets it but who empties the volume.
+/// The claim whose data each volume holds, by UID. An entry remains until the volume is recycled.
 #[derive(Clone, Debug, Default)]
 pub struct Owners(BTreeMap<String, String>);
 
 impl Owners {
-    /// Somebody has made the volume free for others.
+    /// Records that a volume has been recycled and is available to other claims.
     pub fn recycled(&mut self, volume: &str) {
         self.0.remove(volume);
     }
 
-    /// Takes in all bindings that there are at a moment.
+    /// Records and checks all current bindings.
     ///
     /// # Errors
-    /// When a volume has two claims, or one whose data it does not hold.
+    /// Fails if a volume is bound to two claims, or holds the data of another claim.
     pub fn observe(&mut self, bindings: &[Binding]) -> Result<(), Violation> {
         let mut now: BTreeMap<&str, &str> = BTreeMap::new();
         for Binding { claim, volume } in bindings {
@@ -74,7 +74,7 @@ impl Owners {
     }
 }
 
-/// Claims that pods mount on their nodes are there. `mounted`: uid of the claim and name of the pod.
+/// Checks that every mounted claim still exists. `mounted` contains pairs of claim UID and pod name.
 pub fn mounted_claims_exist<'a>(
     mounted: impl IntoIterator<Item = (&'a str, &'a str)>,
     claims: &BTreeSet<String>,
@@ -89,7 +89,7 @@ pub fn mounted_claims_exist<'a>(
     }
 }
 
-/// What was there is there, by name and uid.
+/// Checks that every object in `before` still exists with the same name and UID.
 pub fn retained(
     before: &BTreeMap<String, String>,
     now: &BTreeMap<String, String>,
@@ -101,7 +101,8 @@ pub fn retained(
     }
 }
 
-/// A volume that one node has at a time is attached to one, and there as long as pods use it. `users`: pods and their nodes.
+/// Checks that a single-node volume is attached to at most one node, and to the node of every pod that uses it. `users`
+/// contains pairs of pod and node.
 pub fn attached_once<'a>(
     nodes: &[String],
     users: impl IntoIterator<Item = (&'a str, &'a str)>,

@@ -1,25 +1,24 @@
-//! What proxies may do with requests: seen from clients, from upstreams, and in the proxies' own state.
+//! Checkers for proxy traffic, based on observations by clients, by upstreams, and of the proxies' own state.
 //!
-//! A proxy chooses a host some time before the request arrives there: it may wait for a connection, and messages
-//! travel. So where a property speaks of the moment of choice, a host must have been wrong to choose at every
-//! moment from which the request may have come: as long ago as its message can have been under way
-//! ([`Arrival::transit_ms`]), and before that as long as somebody in the cluster waited for a connection without
-//! a break, but no longer than [`Bounds::wait_ms`]. That somebody is perhaps another: who waits is not seen from
-//! outside, so that of a cluster that is always at its limit of connections less is known.
+//! A proxy selects a host some time before the request arrives there, because the request may wait for a connection and
+//! is then in transit. A selection is therefore a violation only if the host was ineligible throughout the window in
+//! which it may have been selected. That window covers the transit time ([`Arrival::transit_ms`]), and before that the
+//! time in which the cluster continuously had pending requests, up to [`Bounds::wait_ms`]. The samples do not show
+//! which request was pending, so the check is weaker for a cluster that is always at its connection limit.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// One host of a cluster as a proxy sees it.
+/// One host of a cluster, as seen by a proxy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Host {
     pub name: String,
-    /// Outlier detection has it out of the way.
+    /// True if outlier detection has ejected the host.
     pub ejected: bool,
-    /// When the time of its ejection is over.
+    /// The time at which the ejection expires.
     pub due_ms: u64,
 }
 
-/// Places taken under a cluster's limits.
+/// Circuit breaker counts of a cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BreakerCounts {
     pub connections: u32,
@@ -28,66 +27,67 @@ pub struct BreakerCounts {
     pub retries: u32,
 }
 
-/// A proxy's view of one cluster, from this moment on until the next sample of it.
+/// A proxy's view of one cluster, valid until the next sample of that cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sample {
     pub at_ms: u64,
     pub proxy: u64,
-    /// Rises with every start of the proxy.
+    /// Incremented at every start of the proxy.
     pub instance: u64,
     pub cluster: String,
-    /// Rises with every change that the proxy was told of.
+    /// Incremented at every configuration change that the proxy receives.
     pub configuration: u64,
-    /// As configured, in order of their names.
+    /// The configured hosts, sorted by name.
     pub hosts: Vec<Host>,
-    /// When outlier detection next sweeps; it stays until it has swept.
+    /// Time of the next outlier detection sweep. It does not change until that sweep has run.
     pub next_sweep_ns: u64,
     pub counts: BreakerCounts,
-    /// Requests that wait for a connection, also those of this cluster's that was removed and is back.
+    /// Number of requests waiting for a connection, including those on a removed earlier instance of this cluster.
     pub waiting: u32,
-    /// Pools that may still have connections: one for each host, configured or not, at each worker; and as many again for
-    /// each change of how the cluster is reached, after which what is under way ends where it began.
+    /// Number of pools that may still have connections: one per host, configured or not, and worker. The same number is
+    /// added for each recent change of the cluster's configuration, because in-flight requests finish on their old
+    /// pool.
     pub pools: u32,
-    /// A cluster that a route names and that is not there.
+    /// A cluster that a route refers to but that does not exist.
     pub dangling: Option<String>,
 }
 
-/// A request at an upstream.
+/// The arrival of a request at an upstream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Arrival {
     pub at_ms: u64,
     pub proxy: u64,
     pub cluster: String,
-    /// By which the request was sent there.
+    /// The route that the request was sent through.
     pub route: String,
     pub request: u64,
-    /// 1 is the first.
+    /// The attempt number, starting at 1.
     pub attempt: u32,
     pub host: String,
-    /// The upstream broke off its answer half way.
+    /// True if the upstream truncated its response.
     pub truncated: bool,
-    /// How long its message may have been under way.
+    /// The maximum time that the request may have been in transit.
     pub transit_ms: u64,
-    /// The version of its route.
+    /// The version of the route that the request was sent through.
     pub configuration: Option<u64>,
 }
 
-/// How a request ended for its client.
+/// The outcome of a request, as seen by its client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RequestOutcome {
-    /// One whole answer.
+    /// The client received one complete response.
     Responded { status: u16, body: String },
-    /// The answer began and was broken off.
+    /// The response started but was truncated.
     Truncated,
-    /// The connection was closed without an answer.
+    /// The connection was closed without a response.
     Closed,
-    /// Neither answer nor end within the client's patience.
+    /// The client timed out without a response or a close.
     TimedOut,
-    /// More bytes than one answer has.
+    /// The client received more bytes than one response.
     Surplus,
 }
 
-/// A request at its client.
+/// A request, as recorded by its client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Request {
     pub id: u64,
@@ -96,11 +96,11 @@ pub struct Request {
     pub began_ms: u64,
     pub ended_ms: u64,
     pub ending: RequestOutcome,
-    /// The version of its route that its answer names.
+    /// The route version named in the response.
     pub configuration: Option<u64>,
 }
 
-/// A time in which a proxy was down, or not yet back in service.
+/// A period in which a proxy was down or not ready yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Outage {
     pub proxy: u64,
@@ -108,28 +108,28 @@ pub struct Outage {
     pub to_ms: u64,
 }
 
-/// A time in which an upstream was down, or out of reach of a proxy.
+/// A period in which an upstream was down, or unreachable from a proxy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UpstreamOutage {
     pub host: String,
-    /// None is all of them.
+    /// The affected proxy. `None` means all proxies.
     pub proxy: Option<u64>,
     pub from_ms: u64,
     pub to_ms: u64,
 }
 
-/// What the configuration promises of a cluster.
+/// The limits that the configuration sets for a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Bounds {
-    /// A request waits for a connection no longer than this.
+    /// Maximum time that a request waits for a connection.
     pub wait_ms: u64,
-    /// Between two sweeps, with what a sweep may be late.
+    /// Maximum interval between outlier detection sweeps, including the tolerance for a late sweep.
     pub sweep_ms: u64,
     pub max_ejection_percent: u64,
-    /// Fewer healthy hosts than this are not preferred any more.
+    /// The panic threshold. Below this percentage of healthy hosts, ejected hosts are used too.
     pub panic_percent: u64,
     pub limits: BreakerCounts,
-    /// Retries as a share of requests, percent, where there is a budget; `limits.retries` is its minimum then.
+    /// The retry budget as a percentage of active requests. If there is one, `limits.retries` is its minimum.
     pub retry_budget_percent: u64,
     pub retries_per_request: u32,
 }
@@ -254,14 +254,14 @@ pub enum Violation {
     },
 }
 
-/// Everything that was seen of one cluster at one proxy, in order of time.
+/// All samples of one cluster at one proxy, in time order.
 struct Timeline<'a> {
     bounds: &'a Bounds,
     samples: Vec<&'a Sample>,
 }
 
 impl<'a> Timeline<'a> {
-    /// The samples in force between two moments, with the one that was so when the first began.
+    /// Returns the samples that apply between two times, including the one in effect at the start.
     fn between(&self, from_ms: u64, to_ms: u64) -> &[&'a Sample] {
         let end = self.samples.partition_point(|sample| sample.at_ms <= to_ms);
         let start = self.samples[..end]
@@ -275,13 +275,13 @@ impl<'a> Timeline<'a> {
         100 * healthy < self.bounds.panic_percent * sample.hosts.len() as u64
     }
 
-    /// Whether a host may be chosen.
+    /// Returns true if the load balancer may select the host.
     fn available(&self, sample: &Sample, name: &str) -> bool {
         let host = sample.hosts.iter().find(|host| host.name == name);
         host.is_some_and(|host| !host.ejected || self.panics(sample))
     }
 
-    /// Since when the newest samples all say so, if they do.
+    /// Returns the time of the first sample if all samples satisfy the predicate.
     fn since(&self, samples: &[&Sample], predicate: impl Fn(&Sample) -> bool) -> Option<u64> {
         let first = samples.first()?;
         samples
@@ -290,8 +290,8 @@ impl<'a> Timeline<'a> {
             .then_some(first.at_ms)
     }
 
-    /// The first moment at which an arrival's host may have been chosen. Whoever was chosen before a moment in
-    /// which nobody waited was sent before it, and has arrived by the time that a message takes.
+    /// Returns the earliest time at which an arrival's host may have been selected. A request whose host was selected
+    /// before a moment without pending requests was sent by that moment, and arrives within the transit time.
     fn earliest_selection(&self, arrival: &Arrival) -> u64 {
         let sent_ms = arrival.at_ms.saturating_sub(arrival.transit_ms);
         let earliest_ms = sent_ms.saturating_sub(self.bounds.wait_ms);
@@ -305,7 +305,7 @@ impl<'a> Timeline<'a> {
             }
             from_ms = sample.at_ms;
         }
-        // Samples are taken after what they show.
+        // A sample is taken up to one step after the state that it shows.
         from_ms.max(earliest_ms).saturating_sub(STEP_MS)
     }
 
@@ -314,7 +314,7 @@ impl<'a> Timeline<'a> {
         let from_ms = self.earliest_selection(arrival);
         let samples = self.between(from_ms, at_ms);
         if samples.first().is_none_or(|first| first.at_ms > from_ms) {
-            // It had no view of the cluster for the whole time.
+            // The proxy's samples do not cover the whole window, so nothing can be concluded.
             return Ok(());
         }
         let host = arrival.host.clone();
@@ -341,7 +341,7 @@ impl<'a> Timeline<'a> {
         Ok(())
     }
 
-    /// The arrivals of one request.
+    /// Checks the attempts of one request against the retry limit and the rule to avoid previous hosts.
     fn check_retries(&self, arrivals: &[&Arrival]) -> Result<(), Violation> {
         let allowed = 1 + self.bounds.retries_per_request;
         let (Some(first), Some(last)) = (arrivals.first(), arrivals.last()) else {
@@ -366,7 +366,7 @@ impl<'a> Timeline<'a> {
                     !tried.contains(name)
                         && samples.iter().all(|sample| self.available(sample, name))
                 });
-                // Attempts that never arrived went to hosts that nobody saw.
+                // Attempts that never arrived went to unobserved hosts.
                 let unseen = (arrival.attempt as usize).saturating_sub(1 + tried.len());
                 if let Some(other) = untried.nth(unseen) {
                     return Err(Violation::SameHost {
@@ -385,7 +385,7 @@ impl<'a> Timeline<'a> {
     fn check_limits(&self, sample: &Sample, budget: u32) -> Result<(), Violation> {
         let limits = self.bounds.limits;
         let taken = sample.counts;
-        // A pool without any connection may always have one, so that nobody waits for ever.
+        // A pool without connections may always open one, so that its requests do not wait forever.
         let pool_allowance = sample.pools;
         for (what, taken, limit) in [
             (
@@ -443,7 +443,7 @@ impl<'a> Timeline<'a> {
                     });
                 }
             }
-            // Hosts that went and came within one step are others.
+            // Hosts that were removed and added again within one step are new hosts, so they cannot be compared.
             if (before.instance, before.configuration) != (sample.instance, sample.configuration) {
                 continue;
             }
@@ -473,7 +473,8 @@ impl<'a> Timeline<'a> {
         Ok(())
     }
 
-    /// A request that found no host, where panic is on and there were hosts all the time.
+    /// Checks that a request did not get "no healthy upstream" while panic mode was enabled and the cluster always had
+    /// hosts.
     fn check_no_host(&self, request: &Request) -> Result<(), Violation> {
         let RequestOutcome::Responded { body, .. } = &request.ending else {
             return Ok(());
@@ -494,13 +495,13 @@ impl<'a> Timeline<'a> {
     }
 }
 
-/// Between two looks into a proxy.
+/// Interval between samples of a proxy.
 const STEP_MS: u64 = 1;
 
-/// What a proxy answers when there is no host to choose.
+/// The body of a proxy's response when it has no host to select.
 const NO_HOST: &str = "no healthy upstream";
 
-/// Everything that was seen in a world.
+/// All traffic observations of one run.
 #[derive(Clone, Debug, Default)]
 pub struct Traffic {
     pub requests: Vec<Request>,
@@ -511,7 +512,8 @@ pub struct Traffic {
 }
 
 impl Traffic {
-    /// One whole answer; or none, or half of one, where something between was down meanwhile.
+    /// Returns true if a request got one complete response, or if a proxy or upstream outage explains a missing or
+    /// truncated one.
     fn has_valid_outcome(&self, request: &Request, arrivals: &[&Arrival]) -> bool {
         let out = || {
             self.outages.iter().any(|outage| {
@@ -538,7 +540,7 @@ impl Traffic {
     }
 }
 
-/// Checks all properties; the first violation of each kind of look.
+/// Checks all properties, and returns the first violation that each check finds.
 pub fn check(traffic: &Traffic, bounds: &BTreeMap<String, Bounds>) -> Vec<Violation> {
     let mut timelines: BTreeMap<u64, BTreeMap<&str, Timeline<'_>>> = BTreeMap::new();
     for sample in &traffic.samples {
@@ -603,7 +605,8 @@ fn first(results: impl IntoIterator<Item = Result<(), Violation>>) -> Option<Vio
     results.into_iter().find_map(Result::err)
 }
 
-/// While nothing fails, and pods, routes and subsets are replaced all the same, every request is answered with 200.
+/// Checks that every request got status 200. This holds when there are no faults, even while pods, routes and subsets
+/// are replaced.
 pub fn check_undisturbed(endings: &[RequestOutcome]) -> Result<(), Violation> {
     let is_success =
         |ending: &&RequestOutcome| matches!(ending, RequestOutcome::Responded { status: 200, .. });
@@ -618,8 +621,8 @@ pub fn check_undisturbed(endings: &[RequestOutcome]) -> Result<(), Violation> {
     }
 }
 
-/// After everything has healed and nothing is asked: no host is ejected, and no place is taken but by idle
-/// connections. `samples` are the last of each cluster at each proxy.
+/// Checks the idle state after healing: no host is ejected, and all circuit breaker counts are zero apart from idle
+/// connections. `samples` contains the last sample of each cluster at each proxy.
 pub fn check_idle<'a>(
     samples: impl IntoIterator<Item = &'a Sample>,
     now_ms: u64,

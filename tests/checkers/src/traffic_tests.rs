@@ -1,3 +1,5 @@
+//! Tests of the proxy traffic checkers.
+
 use super::*;
 
 fn bounds() -> BTreeMap<String, Bounds> {
@@ -18,7 +20,7 @@ fn bounds() -> BTreeMap<String, Bounds> {
     BTreeMap::from([("c".to_owned(), bounds)])
 }
 
-/// Hosts by name; a capital letter is ejected.
+/// Builds a sample with one host per letter. A capital letter is an ejected host.
 fn sample(at_ms: u64, hosts: &str, next_sweep_ns: u64) -> Sample {
     let host = |name: char| Host {
         name: name.to_ascii_lowercase().to_string(),
@@ -147,7 +149,7 @@ fn pending_requests_extend_the_selection_window() {
             waiting(1300, "bc", 0),
         ]
     };
-    // Somebody waited from before the removal until 1300.
+    // A request was pending from before the removal until 1300 ms.
     assert_eq!(
         found(samples(0), vec![arrival(1399, 1, 1, "a")], vec![]),
         []
@@ -156,7 +158,7 @@ fn pending_requests_extend_the_selection_window() {
         found(samples(0), vec![arrival(1400, 1, 1, "a")], vec![])[..],
         [Violation::ToUnknown { .. }]
     ));
-    // Nobody waits for ever.
+    // The time that a request can be pending is bounded.
     let always = vec![waiting(0, "abc", 1), waiting(1000, "bc", 1)];
     assert_eq!(
         found(always.clone(), vec![arrival(2101, 1, 1, "a")], vec![]),
@@ -283,7 +285,7 @@ fn ejections_respect_the_maximum_and_end_at_sweeps() {
             ..
         }]
     ));
-    // Fewer hosts make a larger share of what is ejected already.
+    // Removing hosts raises the ejected percentage without a new ejection.
     let fewer = Sample {
         configuration: 1,
         ..sample(1, "ABc", 1)
@@ -346,7 +348,7 @@ fn retries_avoid_previous_hosts_and_are_limited() {
         found(samples(), to(&[(1, "a"), (2, "a")]), vec![])[..],
         [Violation::SameHost { attempt: 2, .. }]
     ));
-    // The second never arrived, perhaps at b; c is left for the third.
+    // The second attempt never arrived and may have gone to b, which still leaves c for the third.
     assert!(matches!(
         found(samples(), to(&[(1, "a"), (3, "a")]), vec![])[..],
         [Violation::SameHost { .. }]

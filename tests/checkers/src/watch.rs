@@ -1,6 +1,5 @@
-//! etcd's promises about watches: ordered, unique, reliable, atomic and resumable, against the
-//! changes that really happened; and Kubernetes' way out where they were compacted away: list everything, then
-//! watch on from there.
+//! Checker for etcd's watch guarantees (ordered, unique, reliable, atomic and resumable) against the actual writes. It
+//! also checks Kubernetes' recovery from a compacted revision: relist, then watch from the list's revision.
 
 use std::collections::BTreeMap;
 
@@ -8,52 +7,52 @@ use serde::{Deserialize, Serialize};
 
 use crate::listing::{first_difference, state_at};
 
-/// One change of one key, at the store's revision.
+/// One change to one key, at a store revision.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Write {
     pub revision: u64,
     pub key: String,
-    /// `None`: deleted.
+    /// The new value, or `None` for a deletion.
     pub value: Option<u64>,
 }
 
-/// What a watcher received.
+/// A message that a watcher received.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Observation {
     Event(Write),
-    /// Every event up to this revision was delivered.
+    /// A progress notification: every event up to this revision has been delivered.
     Progress(u64),
 }
 
-/// One connection's worth of a watch.
+/// The part of a watch that used one connection.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Session {
-    /// Events after this revision were asked for.
+    /// The revision after which events were requested.
     pub after: u64,
-    /// Everything that a list found at that revision, where the session begins with one.
+    /// The result of the list at that revision, if the session starts with one.
     #[serde(default)]
     pub listed: Option<BTreeMap<String, u64>>,
     pub observations: Vec<Observation>,
-    /// The server refused to go on: what follows is compacted.
+    /// True if the server ended the session because the next revision was compacted.
     #[serde(default)]
     pub expired: bool,
 }
 
-/// What a watcher believes after doing what it was told: the last list, changed by the events since.
+/// A watcher's local cache: the last list with all later events applied.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct View {
     pub revision: u64,
     pub state: BTreeMap<String, u64>,
 }
 
-/// A watch over a prefix of the keys, and its sessions in order.
+/// A watch on a key prefix, with its sessions in order.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Watcher {
     pub name: String,
     pub prefix: String,
     pub sessions: Vec<Session>,
-    /// In the end, where it got so far.
+    /// The watcher's final view, if it obtained one.
     #[serde(default)]
     pub view: Option<View>,
 }
@@ -131,7 +130,7 @@ pub enum Violation {
     },
 }
 
-/// What a list or a view holds must be what there was.
+/// Checks that a list or a view equals the actual state at its revision.
 fn check_view(
     watcher: &Watcher,
     revision: u64,
@@ -152,9 +151,9 @@ fn check_view(
     }
 }
 
-/// Checks a watch against all writes. Within a session nothing may repeat; a session that resumes
-/// behind what was delivered may see that again, as it asked to. Only a list may leave anything out, and only
-/// what is compacted, before the revision `compacted`, may be refused.
+/// Checks a watch against all writes. No event may repeat within a session, but a session that resumes from an earlier
+/// revision receives events again. Only a relist may skip events, and only a revision before `compacted` may be
+/// rejected as expired.
 pub fn check(watcher: &Watcher, writes: &[Write], compacted: u64) -> Result<(), Violation> {
     let name = || watcher.name.clone();
     let mut expected: BTreeMap<(u64, &str), &Write> = BTreeMap::new();
@@ -163,7 +162,7 @@ pub fn check(watcher: &Watcher, writes: &[Write], compacted: u64) -> Result<(), 
             expected.insert((write.revision, write.key.as_str()), write);
         }
     }
-    // Up to where everything has been delivered, over all sessions.
+    // The revision up to which all events have been delivered, across all sessions.
     let mut delivered: Option<u64> = None;
     for session in &watcher.sessions {
         if let Some(state) = &session.listed {
@@ -233,7 +232,7 @@ pub fn check(watcher: &Watcher, writes: &[Write], compacted: u64) -> Result<(), 
                             event: event.clone(),
                         });
                     }
-                    // Several keys may change at one revision; once it is complete it is over.
+                    // Several keys may change at one revision, but no event may follow once that revision is complete.
                     if event.revision < newest || event.revision <= complete {
                         return Err(Violation::OutOfOrder {
                             watcher: name(),
@@ -264,7 +263,8 @@ pub fn check(watcher: &Watcher, writes: &[Write], compacted: u64) -> Result<(), 
                 }
             }
         }
-        // A revision's events come together, so the newest one is whole if all its keys came.
+        // The events of a revision are delivered together, so the latest revision is complete if all of its keys have
+        // arrived.
         if gap(&received, complete, newest, newest).is_none() {
             complete = newest;
         }
@@ -385,7 +385,7 @@ mod tests {
             one(vec![event(1, "a/x", 1), Observation::Progress(0)]),
             Violation::ProgressBack { .. }
         ));
-        // Half of a transaction, then on.
+        // Half of a transaction is delivered, followed by a later revision.
         assert!(matches!(
             one(vec![event(1, "a/x", 1), event(3, "a/x", 3), event(4, "a/y", 4), event(5, "a/x", 5)]),
             Violation::Gap { write, .. } if write.key == "a/z"
@@ -408,7 +408,7 @@ mod tests {
             (1, vec![event(3, "a/x", 3)]),
         ]);
         assert_eq!(check(&back, &truth(), 0), Ok(()));
-        // Half of revision 4 was delivered, so the resumption must ask after 3.
+        // Only half of revision 4 was delivered, so the watch must resume after revision 3.
         let half = vec![event(1, "a/x", 1), event(3, "a/x", 3), event(4, "a/y", 4)];
         let torn = watcher(vec![(0, half), (4, vec![])]);
         assert!(matches!(

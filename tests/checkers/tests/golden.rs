@@ -1,4 +1,5 @@
-//! Labelled histories: the first line of each file in `golden/` says what the verdict must be.
+//! Golden histories for the linearizability checker. The first line of each file in `golden/` states the expected
+//! verdict.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -1,4 +1,5 @@
-//! Volumes without a file system: a file of the volume as a block device of the machine, shown where the node wants it.
+//! Raw block volumes: attaches a file in the volume as a loop device and bind-mounts it at the path that the node
+//! requests.
 
 use std::fs::File;
 use std::io;
@@ -10,12 +11,12 @@ use nix::mount::{MsFlags, mount};
 
 use super::{is_mounted, unbind};
 
-/// How the file is called in its volume, and the device where it is staged.
+/// Name of the backing file in the volume, and of the device in the staging directory.
 const NAME: &str = "disk";
-/// Of a disk that nobody has enlarged.
+/// Initial size of a block volume.
 const INITIAL_BYTES: u64 = 16 << 20;
 
-// The requests of linux/loop.h.
+// ioctl requests from `linux/loop.h`.
 nix::ioctl_none_bad!(next_free, 0x4C82);
 nix::ioctl_write_int_bad!(set_file, 0x4C00);
 nix::ioctl_none_bad!(clear_file, 0x4C01);
@@ -25,7 +26,7 @@ fn open(path: &Path) -> io::Result<File> {
     File::options().read(true).write(true).open(path)
 }
 
-/// Makes a device of the file.
+/// Attaches the file to a free loop device and returns the device path.
 fn attach(file: &Path) -> io::Result<PathBuf> {
     let (file, control) = (open(file)?, open(Path::new("/dev/loop-control"))?);
     loop {
@@ -35,7 +36,7 @@ fn attach(file: &Path) -> io::Result<PathBuf> {
         let device = open(&path)?;
         // SAFETY: both files are open.
         match unsafe { set_file(device.as_raw_fd(), file.as_raw_fd()) } {
-            // Somebody else was quicker.
+            // Another process claimed the device first, so retry.
             Err(Errno::EBUSY) => {}
             Err(error) => return Err(error.into()),
             Ok(_) => return Ok(path),
@@ -74,7 +75,7 @@ pub fn unstage(target: &Path) -> io::Result<()> {
     let staged = target.join(NAME);
     if is_mounted(&staged)? {
         let device = open(&staged)?;
-        // SAFETY: the device is open. It lets go of its file when it is closed.
+        // SAFETY: the device is open. The kernel detaches the backing file when the device is closed.
         unsafe { clear_file(device.as_raw_fd()) }?;
         drop(device);
         unbind(&staged)?;
@@ -85,14 +86,14 @@ pub fn unstage(target: &Path) -> io::Result<()> {
     }
 }
 
-/// Enlarges a volume's disk, if it is one, and the device of it that is published at a place.
+/// Expands a block volume and its device published at `published`. Does nothing for file system volumes.
 pub fn expand(volume: &Path, published: &Path, bytes: u64) -> io::Result<()> {
     let file = volume.join(NAME);
     if !file.exists() {
         return Ok(());
     }
     open(&file)?.set_len(bytes)?;
-    // SAFETY: the device is open as long as the call takes.
+    // SAFETY: the device stays open for the duration of the call.
     unsafe { follow_size(open(published)?.as_raw_fd()) }?;
     Ok(())
 }

@@ -1,14 +1,15 @@
-//! A storage driver for tests, by the real protocol: its volumes are directories, which it really mounts, or block devices.
+//! CSI node driver for tests. It implements the real protocol, and its volumes are bind-mounted directories or loop
+//! devices.
 //!
-//! What it was asked, and what it is to do wrong, are files of its own directory. So a test finds them wherever the driver
+//! The call log and injected faults are files in the driver's directory, so a test can reach them wherever the driver
 //! runs:
 //!
 //! ```text
-//! volumes/<handle>/    what is in a volume: its files, or `disk`, the content of a device
-//! sizes/<handle>       how many bytes its file system was enlarged to
-//! calls                what it was asked, each in a line
-//! orders/<call>        `wait`: it answers when this is gone; other words: it refuses with them
-//! registered           what the node said of it: `yes`, or why not
+//! volumes/<handle>/    volume content: files, or `disk` for a block device
+//! sizes/<handle>       size in bytes to which the volume was expanded
+//! calls                received calls, one per line
+//! orders/<call>        `wait`: block until this file is removed; other text: fail with that message
+//! registered           registration result: `yes`, or the error
 //! ```
 
 mod disk;
@@ -44,21 +45,21 @@ use trireme_proto::registration::{
     InfoRequest, PluginInfo, RegistrationStatus, RegistrationStatusResponse,
 };
 
-/// What nodes call their own directory.
+/// The kubelet directory as it appears in CSI requests.
 const KUBELET: &str = "/var/lib/kubelet";
-/// Between looks at an order to wait.
+/// Interval between checks of a `wait` fault file.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// One driver on one machine.
+/// One driver instance on one node.
 #[derive(Clone, Debug)]
 pub struct Driver {
     name: String,
     node: String,
-    /// Where this process finds what nodes call `/var/lib/kubelet`.
+    /// Path at which this process sees the node's `/var/lib/kubelet`.
     kubelet: PathBuf,
 }
 
-/// A socket that is gone when nobody listens any more.
+/// A Unix socket listener that removes its socket file when dropped.
 struct Listener {
     listener: UnixListener,
     path: PathBuf,
@@ -70,7 +71,7 @@ impl Listener {
             path.parent()
                 .context("socket path has no parent directory")?,
         )?;
-        // Left by a process that was killed.
+        // Remove a stale socket left by a killed process.
         let _ = std::fs::remove_file(&path);
         let listener = UnixListener::bind(&path).with_context(|| path.display().to_string())?;
         Ok(Listener { listener, path })
@@ -114,12 +115,12 @@ impl Driver {
         }
     }
 
-    /// Its own directory.
+    /// Returns the driver's plugin directory.
     pub fn home(&self) -> PathBuf {
         self.kubelet.join("plugins").join(&self.name)
     }
 
-    /// Shows itself to the node and serves it, until this is dropped.
+    /// Registers with the node and serves CSI requests until the future is dropped.
     pub async fn serve(self) -> Result<()> {
         for folder in ["volumes", "sizes", "orders"] {
             std::fs::create_dir_all(self.home().join(folder))?;
@@ -141,12 +142,12 @@ impl Driver {
         }
     }
 
-    /// Writes down what was asked, and does what is ordered to go wrong.
+    /// Logs a call and applies any fault that is injected for it.
     async fn record_call(&self, call: &str, words: &str) -> Result<(), Status> {
         let write = || {
             let path = self.home().join("calls");
             let mut calls = File::options().create(true).append(true).open(path)?;
-            // In one write: those of calls at the same time would mix.
+            // Use a single write, so that lines of concurrent calls do not interleave.
             calls.write_all(format!("{call} {words}\n").as_bytes())
         };
         write().map_err(failed)?;
@@ -245,7 +246,7 @@ impl Node for Driver {
         let request = request.into_inner();
         let words = describe_volume(&request.volume_id, &request.volume_context);
         self.record_call("NodePublishVolume", &words).await?;
-        // What a pod describes itself is not staged.
+        // Inline ephemeral volumes are not staged.
         let source = match request.staging_target_path.as_str() {
             "" => self.home().join("volumes").join(&request.volume_id),
             staged => self.local_path(staged),
@@ -275,7 +276,7 @@ impl Node for Driver {
         };
         removed.map_err(failed)?;
         let volume = self.home().join("volumes").join(handle);
-        // It goes with its pod.
+        // An ephemeral volume is deleted with its pod.
         if handle.starts_with("csi-") && volume.exists() {
             std::fs::remove_dir_all(&volume).map_err(failed)?;
         }

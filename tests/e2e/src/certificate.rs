@@ -1,4 +1,4 @@
-//! Client certificates of the wrong kinds.
+//! Issues client certificates for negative authentication tests, such as expired or untrusted ones.
 
 use std::path::Path;
 
@@ -10,14 +10,14 @@ use rcgen::{
 
 use crate::rest::Credential;
 
-/// An authority that signs certificates of users.
+/// A CA that signs user certificates.
 pub struct TestCa {
     issuer: Issuer<'static, KeyPair>,
     certificate_pem: String,
 }
 
 impl TestCa {
-    /// One that no cluster knows.
+    /// Creates a CA that no cluster trusts.
     pub fn untrusted() -> Result<Self> {
         let key = KeyPair::generate()?;
         let mut parameters = CertificateParams::default();
@@ -30,7 +30,7 @@ impl TestCa {
         })
     }
 
-    /// A cluster's own, from the data of one of its servers.
+    /// Loads a cluster's CA from the data directory of one of its servers.
     pub fn of_server(data: &Path) -> Result<Self> {
         let read = |name: &str| {
             let path = data.join("tls").join(name);
@@ -44,12 +44,12 @@ impl TestCa {
         })
     }
 
-    /// Its own certificate, PEM.
+    /// Returns the CA certificate as PEM.
     pub fn certificate_pem(&self) -> &str {
         &self.certificate_pem
     }
 
-    /// A certificate of `user`, in files below `scratch`; one that has expired, where asked.
+    /// Issues a certificate for `user` and writes it under `scratch`. If `expired` is set, it has already expired.
     pub fn issue(&self, user: &str, expired: bool, scratch: &Path) -> Result<Credential> {
         let key = KeyPair::generate()?;
         let mut parameters = CertificateParams::default();

@@ -1,4 +1,4 @@
-//! A cluster of real processes, by the product's own `trireme up` and `trireme down`.
+//! A test cluster of real processes, managed with `trireme up` and `trireme down`.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -11,19 +11,19 @@ use tempfile::TempDir;
 use crate::kubectl::Kubectl;
 
 pub struct Cluster {
-    /// On a real file system: overlay mounts want one.
+    /// Must be on a disk-backed file system, which overlay mounts require.
     scratch: TempDir,
-    /// How long `trireme up` took.
+    /// Duration of `trireme up`.
     pub up_took: Duration,
-    /// What it printed.
+    /// Standard output of `trireme up`.
     pub up_printed: String,
-    /// What `trireme up` and the machines that it starts find in their environment.
+    /// Additional environment variables for `trireme up` and the machines that it starts.
     environment: Vec<(String, String)>,
     ended: bool,
 }
 
-/// The binary under test: where `TRIREME_BINARY` says, or beside this program, which lies in target/PROFILE, or as a test
-/// in target/PROFILE/deps.
+/// Returns the binary under test: `TRIREME_BINARY` if set, or `trireme` in `target/PROFILE`. The running executable is
+/// in that directory or, for tests, in its `deps` subdirectory.
 pub fn trireme() -> Result<PathBuf> {
     if let Some(path) = std::env::var_os("TRIREME_BINARY") {
         return Ok(PathBuf::from(path));
@@ -39,12 +39,12 @@ pub fn trireme() -> Result<PathBuf> {
 }
 
 impl Cluster {
-    /// Starts a cluster; `arguments` follow `trireme up --data ...`.
+    /// Starts a cluster. `arguments` are appended to `trireme up --data ...`.
     pub fn up(arguments: &[&str]) -> Result<Self> {
         Self::up_with(arguments, &[])
     }
 
-    /// The same with additions to the environment.
+    /// Starts a cluster with additional environment variables.
     pub fn up_with(arguments: &[&str], environment: &[(&str, &str)]) -> Result<Self> {
         let scratch = tempfile::Builder::new()
             .prefix("trireme-e2e-")
@@ -54,14 +54,14 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// The same in a directory that the test has prepared (`cluster` inside it is the data).
+    /// Starts a cluster in a directory that the test has prepared. Its `cluster` subdirectory is the data directory.
     pub fn up_in(scratch: TempDir, arguments: &[&str]) -> Result<Self> {
         let mut cluster = Self::unstarted(scratch);
         cluster.start(arguments)?;
         Ok(cluster)
     }
 
-    /// One in such a directory that nothing runs of yet.
+    /// Returns a cluster in `scratch` without starting it.
     pub fn unstarted(scratch: TempDir) -> Self {
         Self {
             scratch,
@@ -72,7 +72,7 @@ impl Cluster {
         }
     }
 
-    /// Adds to what the machines find in their environment.
+    /// Adds environment variables for all machines.
     #[must_use]
     pub fn with_environment(mut self, environment: &[(&str, &str)]) -> Self {
         let owned = |(name, value): &(&str, &str)| ((*name).to_owned(), (*value).to_owned());
@@ -84,12 +84,12 @@ impl Cluster {
         self.environment.iter().map(|(name, value)| (name, value))
     }
 
-    /// Runs `trireme up` (again).
+    /// Runs `trireme up`, which also restarts a stopped cluster.
     pub fn start(&mut self, arguments: &[&str]) -> Result<()> {
         self.start_with_binary(&trireme()?, arguments)
     }
 
-    /// The same by another program, which its machines then run, too.
+    /// Runs `trireme up` with the given binary, which the machines then run too.
     pub fn start_with_binary(&mut self, program: &Path, arguments: &[&str]) -> Result<()> {
         let begin = Instant::now();
         let output = Command::new(program)
@@ -127,7 +127,7 @@ impl Cluster {
         )
     }
 
-    /// `trireme status --output json`.
+    /// Returns the output of `trireme status --output json`.
     pub fn status(&self) -> Result<Value> {
         let output = Command::new(trireme()?)
             .args(["status", "--output", "json", "--data"])
@@ -141,14 +141,14 @@ impl Cluster {
         Ok(serde_json::from_slice(&output.stdout)?)
     }
 
-    /// What `trireme up` wrote down of its machines.
+    /// Returns the state file (`up.json`) that `trireme up` wrote.
     pub fn state(&self) -> Result<Value> {
         let path = self.data().join("up.json");
         let text = std::fs::read(&path).with_context(|| path.display().to_string())?;
         Ok(serde_json::from_slice(&text)?)
     }
 
-    /// One machine's entry of [`Cluster::state`].
+    /// Returns one machine's entry in [`Cluster::state`].
     pub fn machine(&self, name: &str) -> Result<Value> {
         self.state()?["machines"]
             .as_array()
@@ -162,7 +162,7 @@ impl Cluster {
         Ok(i32::try_from(pid.context("machine has no process")?)?)
     }
 
-    /// The leader's name, by `trireme status`.
+    /// Returns the leader's name according to `trireme status`.
     pub fn leader(&self) -> Result<String> {
         let status = self.status()?;
         status["servers"]
@@ -173,7 +173,7 @@ impl Cluster {
             .context("no server reports being the leader")
     }
 
-    /// The ends of all logs, for a failure's message.
+    /// Returns the tail of every log, for failure messages.
     pub fn logs(&self) -> String {
         let mut text = String::new();
         let Ok(entries) = std::fs::read_dir(self.data().join("logs")) else {
@@ -188,7 +188,7 @@ impl Cluster {
         text
     }
 
-    /// Runs `trireme down` and makes sure that nothing is left.
+    /// Runs `trireme down` and verifies that it leaves nothing behind.
     pub fn down(mut self) -> Result<()> {
         let state = self.state()?;
         self.ended = true;
@@ -211,7 +211,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// What is still there of a cluster.
+    /// Returns the cluster's resources that still exist on the host.
     fn leftovers(&self, state: &Value) -> Result<Vec<String>> {
         let mut leftovers = Vec::new();
         let data = self.data().display().to_string();
@@ -253,7 +253,7 @@ impl Cluster {
         {
             leftovers.push(format!("nft tables {tables}"));
         }
-        // On cgroup v2 the directory is the only hierarchy, otherwise it holds one each.
+        // With cgroup v2, this directory is the only hierarchy. With v1, it contains one per controller.
         let cgroups = Path::new("/sys/fs/cgroup");
         let hierarchies = std::fs::read_dir(cgroups)?.flatten().map(|h| h.path());
         for hierarchy in hierarchies.chain([cgroups.to_path_buf()]) {
@@ -267,7 +267,7 @@ impl Cluster {
                 }
             }
         }
-        // Another cluster may have the number by now, and what is called after it.
+        // Another cluster may have reused the ID already, along with the resource names derived from it.
         let record = std::fs::read_to_string(format!("/run/trireme/{id}.json"));
         if record.is_ok_and(|record| !record.contains(&data)) {
             leftovers.retain(|it| it.starts_with("process ") || it.starts_with("mount "));

@@ -1,5 +1,4 @@
-//! A machine outside the cluster, in a network namespace of its own: a web server, and the resolver that
-//! knows its names.
+//! A host outside the cluster, in its own network namespace, with an HTTP server and a DNS server for its names.
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
@@ -13,21 +12,21 @@ use anyhow::{Context, Result};
 use trireme_network::{Cidr, run_in, topology};
 
 const DNS_PORT: u16 = 53;
-/// Bytes of a request that are read before it is answered.
+/// Largest request that the HTTP server reads.
 const REQUEST_MAX_BYTES: usize = 16 * 1024;
 
 pub struct ExternalHost {
     namespace: PathBuf,
     bridge: String,
     pub address: Ipv4Addr,
-    /// Requests answered so far.
+    /// Number of requests served.
     pub requests: Arc<AtomicUsize>,
     scratch: tempfile::TempDir,
 }
 
 impl ExternalHost {
-    /// Starts it at 10.87.`number`.2: HTTP on port 80 and the names of `zone` (every name below it is
-    /// this machine).
+    /// Starts the host at `10.87.<number>.2` with HTTP on port 80. Its DNS server resolves every name in `zone` to that
+    /// address.
     pub fn start(number: u8, zone: &'static str) -> Result<Self> {
         let scratch = tempfile::Builder::new()
             .prefix("trireme-outside-")
@@ -36,7 +35,7 @@ impl ExternalHost {
         let namespace = PathBuf::from(format!("/run/netns/trireme-outside-{number}"));
         let address = Ipv4Addr::new(10, 87, number, 2);
         let gateway = Ipv4Addr::new(10, 87, number, 1);
-        // A run that was killed may have left them.
+        // Remove leftovers of a killed run.
         topology::delete_link(&bridge)?;
         topology::delete_namespace(&namespace)?;
         topology::create_bridge(&bridge, cidr(gateway)?)?;
@@ -63,25 +62,25 @@ impl ExternalHost {
             ))
         })??;
         let requests = host_fixture.requests.clone();
-        // Both end with the test's process; their sockets keep the namespace until then.
+        // Both threads run until the test process exits. Their sockets keep the namespace alive until then.
         thread::spawn(move || serve_http(&listener, &requests));
         thread::spawn(move || serve_dns(&socket, zone, address));
         Ok(host_fixture)
     }
 
-    /// A `resolv.conf` that names this machine's resolver.
+    /// Writes a `resolv.conf` that points to this host's DNS server.
     pub fn resolv_conf(&self) -> Result<PathBuf> {
         let path = self.scratch.path().join("resolv.conf");
         std::fs::write(&path, format!("nameserver {}\n", self.address))?;
         Ok(path)
     }
 
-    /// Starts a program there; whoever gets it ends it.
+    /// Starts a process on this host. The caller must stop it.
     pub fn spawn(&self, command: &mut Command) -> Result<Child> {
         Ok(trireme_network::spawn_in_netns(command, &self.namespace)?)
     }
 
-    /// A port of this machine, for a server of the test's own.
+    /// Binds a port on this host for a server that the test provides.
     pub fn listen(&self, port: u16) -> Result<TcpListener> {
         Ok(run_in(&self.namespace, || {
             TcpListener::bind((Ipv4Addr::UNSPECIFIED, port))
@@ -138,12 +137,12 @@ fn serve_http(listener: &TcpListener, requests: &Arc<AtomicUsize>) {
     }
 }
 
-/// Answers A questions about names in `zone`; other names do not exist.
+/// Serves DNS A queries for names in `zone`, and NXDOMAIN for other names.
 fn serve_dns(socket: &UdpSocket, zone: &str, address: Ipv4Addr) {
     let mut buffer = [0; 1500];
     while let Ok((length, client)) = socket.recv_from(&mut buffer) {
         if let Some(answer) = dns_response(&buffer[..length], zone, address) {
-            // The client asks again when this is lost.
+            // The client retries if the response is lost.
             let _ = socket.send_to(&answer, client);
         }
     }

@@ -1,4 +1,4 @@
-//! One HTTP/1.1 request on a connection of its own, blocking: what tests call services with.
+//! Blocking HTTP/1.1 client for calling services from tests, with one connection per request.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 
-/// Longer than any answer that a test waits for.
+/// Longer than any response time that a test expects.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What a server answered.
+/// An HTTP response.
 #[derive(Clone, Debug)]
 pub struct Response {
     pub status: u16,
-    /// Lower-case names.
+    /// Headers, with lowercase names.
     pub headers: Vec<(String, String)>,
     pub body: String,
 }
@@ -26,7 +26,7 @@ impl Response {
     }
 }
 
-/// `GET path` with `host` as its authority.
+/// Sends `GET path` with `host` in the `Host` header.
 pub fn get(
     address: SocketAddr,
     host: &str,

@@ -1,5 +1,5 @@
-//! A network of one's own: what runs there meets no other cluster of this machine, whatever addresses, interfaces and
-//! namespaces it names. Control groups stay the machine's: two clusters with one number would share theirs.
+//! Runs tests in private network and mount namespaces, so that their addresses, interfaces and namespace names cannot
+//! collide with other clusters on the host. Cgroups are not isolated: two clusters with the same ID would share them.
 
 use std::process::Command;
 
@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 
-/// Does `work` on a thread that has left this machine's network; the processes that it starts are there, too.
+/// Runs `work` on a thread in private network and mount namespaces. Processes that it starts inherit them.
 pub fn in_private_network<T: Send>(work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
     let inside = || {
         enter_namespaces()
@@ -24,8 +24,8 @@ fn enter_namespaces() -> Result<()> {
     unshare(CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS)?;
     let none = None::<&str>;
     mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none)?;
-    // Clusters and network namespaces are written down in /run; /sys shows the interfaces of the network that it was
-    // mounted in.
+    // Cluster records and network namespaces are kept in `/run`. `/sys` shows the interfaces of the namespace in which
+    // it was mounted.
     let fresh = |kind: &str, target: &str| {
         let mounted = mount(Some(kind), target, Some(kind), MsFlags::empty(), none);
         mounted.with_context(|| format!("failed to mount {target}"))

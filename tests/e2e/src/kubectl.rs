@@ -1,4 +1,4 @@
-//! A stock kubectl with a kubeconfig.
+//! Runs an unmodified kubectl with a given kubeconfig.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -7,18 +7,18 @@ use std::process::{Command, Output, Stdio};
 use anyhow::{Context, Result, bail};
 use serde_json::Value;
 
-/// The versions that `scripts/peers.sh` fetches.
+/// The kubectl versions that `scripts/peers.sh` downloads.
 pub const VERSIONS: [&str; 2] = ["1.20", "1.37"];
 
 #[derive(Clone, Debug)]
 pub struct Kubectl {
     program: PathBuf,
     kubeconfig: PathBuf,
-    /// Caches of discovery, apart from the user's.
+    /// Discovery cache directory, separate from the user's.
     cache: PathBuf,
 }
 
-/// Where `scripts/peers.sh` puts what it fetches.
+/// Returns the directory into which `scripts/peers.sh` downloads third-party tools.
 pub fn peers() -> PathBuf {
     std::env::var_os("TRIREME_PEERS").map_or_else(
         || {
@@ -61,7 +61,7 @@ impl Kubectl {
         command
     }
 
-    /// Runs it with an empty standard input, whatever it answers.
+    /// Runs kubectl with empty stdin and returns its output, regardless of the exit status.
     pub fn run(&self, arguments: &[&str]) -> Result<Output> {
         self.command(arguments)
             .stdin(Stdio::null())
@@ -69,13 +69,13 @@ impl Kubectl {
             .with_context(|| format!("failed to run kubectl {}", arguments.join(" ")))
     }
 
-    /// Its standard output; an error with both outputs when it failed.
+    /// Runs kubectl and returns its stdout. If it fails, the error includes stdout and stderr.
     pub fn ok(&self, arguments: &[&str]) -> Result<String> {
         let output = self.run(arguments)?;
         text_of(output, arguments)
     }
 
-    /// Its standard error, which it must have failed with.
+    /// Runs kubectl, expects it to fail, and returns its stderr.
     pub fn fails(&self, arguments: &[&str]) -> Result<String> {
         let output = self.run(arguments)?;
         if output.status.success() {
@@ -88,7 +88,7 @@ impl Kubectl {
         Ok(String::from_utf8_lossy(&output.stderr).into_owned())
     }
 
-    /// Runs it with a document on its standard input.
+    /// Runs kubectl with `input` on stdin.
     pub fn with_input(&self, arguments: &[&str], input: &str) -> Result<Output> {
         let mut child = self
             .command(arguments)
@@ -98,7 +98,7 @@ impl Kubectl {
             .spawn()
             .with_context(|| format!("failed to run kubectl {}", arguments.join(" ")))?;
         let stdin = child.stdin.take();
-        // It waits for a reader of its answers before it reads on.
+        // Write from another thread, because kubectl stops reading when its output pipe is full.
         std::thread::scope(|scope| {
             let writer = scope.spawn(move || match stdin {
                 Some(mut stdin) => stdin.write_all(input.as_bytes()),
@@ -118,7 +118,7 @@ impl Kubectl {
         text_of(self.with_input(&arguments, manifest)?, &arguments)
     }
 
-    /// Makes a service account, and a Secret of the same name that is to hold a token of it.
+    /// Creates a ServiceAccount and a token Secret of the same name.
     pub fn account_with_secret(&self, name: &str) -> Result<()> {
         self.ok(&["create", "serviceaccount", name])?;
         self.apply(&format!(

@@ -1,8 +1,7 @@
-//! End-to-end tests: stock clients against clusters of real processes in real namespaces.
+//! End-to-end tests that run unmodified clients against clusters of real processes in real namespaces.
 //!
-//! Here are the parts that the tests in `tests/e2e/tests/` are made of: a cluster started by the product's
-//! own `trireme up`, stock kubectls, a real registry. Everything a test starts ends with the value that
-//! owns it, also when the test fails.
+//! This library has the fixtures for the tests in `tests/e2e/tests/`: a cluster started by `trireme up`, kubectl and an
+//! image registry. Each fixture stops what it started when it is dropped, even if the test fails.
 
 #![forbid(unsafe_code)]
 

@@ -1,5 +1,5 @@
-//! Machines with an init of their own: systemd in namespaces, on this machine's files, which they can change without a trace.
-//! They boot in half a second, have a network to themselves, and can lose power.
+//! Test machines that boot systemd in namespaces, on an overlay of the host's root file system. They boot in half a
+//! second, have a private network and can simulate a power failure.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -15,14 +15,14 @@ use nix::unistd::Pid;
 
 use crate::eventually;
 
-/// Of the machines' network.
+/// Gateway address of the machines' network.
 const GATEWAY: &str = "192.0.2.1";
 const BOOT_TIMEOUT: Duration = Duration::from_secs(60);
-/// Paths of this machine that the others are to do without.
+/// Host paths that are hidden from the machines.
 const HIDDEN: [&str; 3] = ["work", "root/.cargo", "root/.cache"];
-/// Here services of this machine would start, too.
+/// Removed in each machine, because the host's enabled services would start there too.
 const WANTS: &str = "etc/systemd/system/multi-user.target.wants";
-/// Control groups can be changed inside only when they are mounted anew.
+/// Unit that remounts the cgroup hierarchies, which are otherwise read-only inside the machine.
 const CGROUP_REMOUNT_UNIT: &str = "[Unit]
 DefaultDependencies=no
 Before=basic.target
@@ -33,10 +33,11 @@ ExecStart=/bin/sh -c 'for it in /sys/fs/cgroup/*; do mount -o remount,bind,rw $i
 WantedBy=basic.target
 ";
 
-/// Machines at the ports of one switch. To be used inside of [`apart`](crate::room::apart).
+/// A set of machines connected to one bridge. Use it inside
+/// [`in_private_network`](crate::isolation::in_private_network).
 pub struct Rack {
     machines: Vec<Machine>,
-    // Last: the machines lie in it.
+    // Declared last, so that it outlives the machines stored in it.
     scratch: tempfile::TempDir,
 }
 
@@ -49,7 +50,7 @@ pub struct Machine {
 
 struct Running {
     nspawn: Child,
-    /// Once it has booted.
+    /// PID of the init process, once the machine has booted.
     init: Option<Pid>,
 }
 
@@ -64,7 +65,7 @@ fn run(program: &str, arguments: &[&str]) -> Result<()> {
     Ok(())
 }
 
-/// What `make package` makes, of the programs that the tests run.
+/// Builds the Debian package, as `make package` does, from the binaries under test.
 pub fn package(directory: &Path) -> Result<PathBuf> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let output = Command::new(root.join("scripts/package.sh"))
@@ -100,7 +101,7 @@ impl Rack {
         })
     }
 
-    /// Puts a machine into the rack and switches it on. `files` are copied to its `/root`.
+    /// Adds a machine and boots it. `files` are copied to its `/root`.
     pub fn add(&mut self, name: &str, address: &str, files: &[&Path]) -> Result<()> {
         let home = self.scratch.path().join(name);
         let (changes, root) = (home.join("changes"), home.join("root"));
@@ -108,7 +109,7 @@ impl Rack {
             fs::create_dir_all(home.join(folder))?;
         }
         for hidden in HIDDEN {
-            // What overlayfs takes for a deletion.
+            // Create an overlayfs whiteout.
             mknod(&changes.join(hidden), SFlag::S_IFCHR, Mode::empty(), 0)?;
         }
         let layers = format!(
@@ -128,7 +129,7 @@ impl Rack {
             running: None,
         });
         let _ = fs::remove_dir_all(root.join(WANTS));
-        // It would be made anew after every installation, in some seconds.
+        // Otherwise man-db rebuilds its index after every installation, which takes seconds.
         let _ = fs::remove_file(root.join("var/lib/man-db/auto-update"));
         let units = root.join("etc/systemd/system");
         fs::create_dir_all(units.join("basic.target.wants"))?;
@@ -194,7 +195,7 @@ impl Rack {
             ])
             .args(["--capability=all", &format!("--machine={name}")])
             .arg(format!("--network-namespace-path=/run/netns/{name}"))
-            // Containers' root file systems are overlays, which cannot lie on one.
+            // Container root file systems are overlays, which cannot be stored on another overlay.
             .arg(format!("--bind={}:/var/lib/trireme", stored.display()))
             .arg("--directory")
             .arg(machine.home.join("root"))
@@ -223,7 +224,7 @@ impl Rack {
         Ok(())
     }
 
-    /// Without a warning.
+    /// Simulates a power failure.
     pub fn cut_power(&mut self, name: &str) -> Result<()> {
         let machine = self.machine(name)?;
         let running = machine.running.take();
@@ -232,7 +233,7 @@ impl Rack {
             .end(Signal::SIGKILL)
     }
 
-    /// Empties what a machine that is off has stored, and forgets what was installed.
+    /// Erases the data of a powered-off machine and purges the installed package.
     pub fn new_disk(&mut self, name: &str) -> Result<()> {
         let machine = self.machine(name)?;
         ensure!(machine.running.is_none(), "{name} is still powered on");
@@ -246,7 +247,7 @@ impl Rack {
         )
     }
 
-    /// As `systemctl reboot` does.
+    /// Reboots a machine gracefully, like `systemctl reboot`.
     pub fn reboot(&mut self, name: &str) -> Result<()> {
         let machine = self.machine(name)?;
         let running = machine.running.take();
@@ -256,7 +257,7 @@ impl Rack {
         self.power_on(name)
     }
 
-    /// What a script prints there; an error where one of its commands fails.
+    /// Runs a shell script on a machine and returns its stdout. Fails if any command fails.
     pub fn run(&mut self, name: &str, script: &str) -> Result<String> {
         let machine = self.machine(name)?;
         let init = machine.running.as_ref().and_then(|running| running.init);
@@ -272,7 +273,7 @@ impl Rack {
         Ok(text(&output.stdout))
     }
 
-    /// The ends of all journals, for a failure's message.
+    /// Returns the tail of every machine's journal, for failure messages.
     pub fn journals(&mut self) -> String {
         let names: Vec<String> = self.machines.iter().map(|it| it.name.clone()).collect();
         let read = |name: &String| {
@@ -310,7 +311,7 @@ impl Running {
     fn end(mut self, signal: Signal) -> Result<()> {
         let nspawn = Pid::from_raw(i32::try_from(self.nspawn.id())?);
         match (signal, self.init) {
-            // All of its processes go with the first.
+            // Killing init kills every process in its PID namespace.
             (Signal::SIGKILL, Some(init)) => kill(init, signal)?,
             (signal, _) => kill(nspawn, signal)?,
         }
@@ -329,7 +330,7 @@ impl Drop for Machine {
         if let Err(error) = umount2(&self.home.join("root"), MntFlags::MNT_DETACH) {
             eprintln!("{}: {error}", self.name);
         }
-        // Control groups have no namespace: theirs lie beside this machine's own.
+        // The machines have no cgroup namespace, so their cgroups must be removed from the host's hierarchy.
         let groups = format!(
             "find /sys/fs/cgroup -depth -type d -path '*/trireme/{0}*' -exec rmdir {{}} +",
             self.name

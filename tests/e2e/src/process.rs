@@ -1,5 +1,4 @@
-//! Which program a machine of a cluster runs: ending its process and going on with another program on the same data, as
-//! an upgrade does.
+//! Stops and restarts a machine's process on the same data, optionally with another binary, as in an upgrade.
 
 use std::fs::File;
 use std::os::unix::process::CommandExt;
@@ -15,18 +14,18 @@ use serde_json::json;
 
 use crate::{Cluster, eventually};
 
-/// A server hands its leadership over and closes its store; a loaded machine takes its time.
+/// Shutdown timeout. A server transfers leadership and closes its store, which can be slow on a loaded host.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Cluster {
-    /// Ends a machine's process and starts `program` in its place, with the same words. Its containers, links and data
-    /// stay. Answers the new process's number.
+    /// Stops a machine's process and starts `program` with the same arguments. Containers, links and data are
+    /// preserved. Returns the new PID.
     pub fn replace(&self, machine: &str, program: &Path, signal: Signal) -> Result<i32> {
         let args = self.stop_machine(machine, signal)?;
         self.start_machine(machine, program, &args)
     }
 
-    /// Ends a machine's process; answers the words that it was started with.
+    /// Stops a machine's process and returns its command-line arguments.
     pub fn stop_machine(&self, machine: &str, signal: Signal) -> Result<Vec<String>> {
         let pid = self.pid_of(machine)?;
         let args = process_args(pid, &self.data())?;
@@ -34,12 +33,12 @@ impl Cluster {
         Ok(args)
     }
 
-    /// Starts `program` on a machine whose process has ended.
+    /// Starts `program` on a machine whose process has stopped.
     pub fn start_machine(&self, machine: &str, program: &Path, args: &[String]) -> Result<i32> {
         self.start_machine_with(machine, program, args, &[])
     }
 
-    /// The same with an environment of its own beside that of all machines.
+    /// Starts `program` on a stopped machine, with additional environment variables.
     pub fn start_machine_with(
         &self,
         machine: &str,
@@ -71,7 +70,7 @@ impl Cluster {
         Ok(pid)
     }
 
-    /// Ends all processes and leaves what they have stored, so that `start` takes it up again. For clusters without
+    /// Stops all processes and keeps their data, so that `start` can resume the cluster. Only for clusters without
     /// nodes.
     pub fn stop_all(&self) -> Result<()> {
         let state = self.state()?;
@@ -98,7 +97,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Where `trireme up`, `down` and `status` look for the process.
+    /// Records the new process in `up.json`, where `trireme up`, `down` and `status` look it up.
     fn record_process(&self, machine: &str, pid: i32) -> Result<()> {
         let mut state = self.state()?;
         let machines = state["machines"].as_array_mut().context("machines")?;
@@ -139,8 +138,8 @@ impl Cluster {
     }
 }
 
-/// What a process was started with, without its program; an error when it has nothing to do with `data`: numbers are
-/// used again.
+/// Returns the arguments of a process, without the binary. Fails if none refers to `data`, which guards against PID
+/// reuse.
 fn process_args(pid: i32, data: &Path) -> Result<Vec<String>> {
     let line = std::fs::read(format!("/proc/{pid}/cmdline"))?;
     let line = String::from_utf8(line)?;
@@ -164,10 +163,11 @@ fn stop_process(pid: i32, signal: Signal) -> Result<()> {
 
 fn wait_for_exit(pid: i32) -> Result<()> {
     let check = || {
-        // Where it is a child of ours it has to be waited for; others are by who started them.
+        // Reap the process if it is a child of this one. Otherwise its own parent does.
         let _ = waitpid(Pid::from_raw(pid), Some(WaitPidFlag::WNOHANG));
         match stat(pid) {
-            // Its first thread is a zombie at once; one that waits for the disk holds the store's lock until it ends, too.
+            // The main thread becomes a zombie immediately, but a thread blocked on disk I/O holds the store's lock
+            // until it exits too.
             Some(fields) if fields[0] != "Z" || fields[THREADS] != "1" => {
                 bail!("process {pid} is still running")
             }
@@ -178,11 +178,11 @@ fn wait_for_exit(pid: i32) -> Result<()> {
     Ok(())
 }
 
-/// Of [`stat`]: fields 20 and 22 of proc(5).
+/// Indexes into the result of [`stat`] for fields 20 and 22 of proc(5).
 const THREADS: usize = 20 - 3;
 const START_TICKS: usize = 22 - 3;
 
-/// The fields of /proc/PID/stat from the state on, which is field 3.
+/// Returns the fields of `/proc/PID/stat`, starting with the state (field 3).
 fn stat(pid: i32) -> Option<Vec<String>> {
     let text = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     let fields = text.rsplit_once(") ")?.1.split_whitespace();

@@ -1,4 +1,4 @@
-//! A real registry (Debian's docker-registry) in a network namespace of its own, and images for it.
+//! An image registry (Debian's `docker-registry`) in its own network namespace, and test images for it.
 
 use std::net::Ipv4Addr;
 use std::os::unix::fs::PermissionsExt;
@@ -22,8 +22,7 @@ pub struct Registry {
 }
 
 impl Registry {
-    /// Starts one over plain HTTP at 10.88.`number`.2, or with basic authentication when a user and
-    /// password are given.
+    /// Starts a plain HTTP registry at `10.88.<number>.2`. If `user` is given, it requires basic authentication.
     pub fn start(number: u8, user: Option<(&str, &str)>) -> Result<Self> {
         let scratch = tempfile::Builder::new()
             .prefix("trireme-registry-")
@@ -46,7 +45,7 @@ impl Registry {
         let namespace = PathBuf::from(format!("/run/netns/trireme-registry-{number}"));
         let address = Ipv4Addr::new(10, 88, number, 2);
         let gateway = Ipv4Addr::new(10, 88, number, 1);
-        // A run that was killed may have left them.
+        // Remove leftovers of a killed run.
         topology::delete_link(&bridge)?;
         topology::delete_namespace(&namespace)?;
         topology::create_bridge(&bridge, cidr(gateway)?)?;
@@ -89,19 +88,19 @@ impl Registry {
         Ok(registry)
     }
 
-    /// `host:port` as images name it.
+    /// Returns the `host:port` used in image references.
     pub fn host(&self) -> String {
         format!("{}:{PORT}", self.address)
     }
 
-    /// Writes a file that lives as long as the registry.
+    /// Writes a file that is deleted together with the registry.
     pub fn scratch_file(&self, name: &str, text: &str) -> Result<PathBuf> {
         let path = self.scratch.path().join(name);
         std::fs::write(&path, text)?;
         Ok(path)
     }
 
-    /// Makes an image of busybox with one file that tells its version, and pushes it.
+    /// Builds and pushes a busybox image with its tag in `/etc/version`. Returns the image reference.
     pub fn push_busybox(
         &self,
         repository: &str,
@@ -127,7 +126,7 @@ impl Registry {
                 std::os::unix::fs::symlink("busybox", link)?;
             }
         }
-        // A static program cannot use glibc's resolver (it crashes); getent can, and is small.
+        // A static binary crashes when it uses glibc's resolver, so include the small, dynamically linked `getent`.
         for file in [
             "/usr/bin/getent",
             "/lib/x86_64-linux-gnu/libc.so.6",
@@ -174,7 +173,7 @@ impl Registry {
 
 impl Drop for Registry {
     fn drop(&mut self) {
-        // Ended already, or ended here.
+        // The process may have exited already.
         let _ = self.process.kill();
         let _ = self.process.wait();
         let _ = topology::delete_namespace(&self.namespace);
@@ -202,7 +201,7 @@ fn run(program: &str, arguments: &[&str]) -> Result<()> {
     Ok(())
 }
 
-/// A bcrypt entry, which is the only kind that the registry takes.
+/// Returns a bcrypt htpasswd entry, the only kind that the registry accepts.
 fn htpasswd(user: &str, password: &str) -> Result<String> {
     let output = Command::new("htpasswd")
         .args(["-nbB", user, password])

@@ -1,8 +1,8 @@
-//! A released program and what it stored: what today's program has to get on with.
+//! Binaries and recorded stores of earlier releases, for upgrade and compatibility tests.
 //!
-//! They are no part of the repository, but for a small store that is kept as test data: the folder `shared/releases`
-//! is beside the checkout, or where `TRIREME_RELEASES` says. Where something is missing, a test says what, and shows the
-//! rest.
+//! Except for one small store kept as test data, they are not in the repository. They are read from `shared/releases`
+//! next to the checkout, or from `TRIREME_RELEASES`. If a file is missing, a test reports it and runs its remaining
+//! parts.
 
 use std::fs::File;
 use std::io::BufReader;
@@ -17,17 +17,17 @@ pub const FIRST: &str = "12b4c14";
 /// The commit of the latest release.
 pub const LATEST: &str = "5c8f601f";
 
-/// An object that is in the store.
+/// Identity of an object in the store.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct StoredObject {
     pub kind: String,
-    /// Empty for what is in none.
+    /// Empty for cluster-scoped objects.
     pub namespace: String,
     pub name: String,
     pub uid: String,
 }
 
-/// A file of the release, or `None` and a line that says what is not shown without it.
+/// Returns the path of a release file. If it is missing, reports which check is skipped and returns `None`.
 pub fn find(commit: &str, name: &str, shows: &str) -> Option<PathBuf> {
     let tests = Path::new(env!("CARGO_MANIFEST_DIR"));
     let kept = tests.join("../data/releases");
@@ -66,7 +66,8 @@ pub fn program(commit: &str, scratch: &Path, shows: &str) -> Result<Option<PathB
     Ok(Some(directory.join("trireme")))
 }
 
-/// Unpacks the recorded store of three servers to `data`, where `trireme up --data` finds it, and answers what is in it.
+/// Unpacks the recorded store of three servers into `data`, for use with `trireme up --data`. Returns the objects in
+/// it.
 pub fn store(commit: &str, data: &Path, shows: &str) -> Result<Option<Vec<StoredObject>>> {
     let packed = find(commit, "store.tar.zst", shows);
     let (Some(packed), Some(objects)) = (packed, objects(commit, shows)?) else {
@@ -79,7 +80,7 @@ pub fn store(commit: &str, data: &Path, shows: &str) -> Result<Option<Vec<Stored
         let home = format!("trireme-{commit}");
         std::fs::rename(staging.join(&home).join("up"), data)?;
         std::fs::remove_dir_all(&staging)?;
-        // It is not where it was written, so that several may be looked at at once.
+        // Rewrite the recorded paths to the new location, so that several copies can run at once.
         let record = data.join("up.json");
         let old_home = format!("/var/tmp/{home}/up");
         let text = std::fs::read_to_string(&record)?;
@@ -116,7 +117,7 @@ fn parse_line(line: &str) -> Result<StoredObject> {
 }
 
 impl StoredObject {
-    /// As the API shows it.
+    /// Extracts the identity from an API object.
     pub fn of(object: &Value) -> Self {
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let metadata = &object["metadata"];

@@ -1,4 +1,4 @@
-//! Raw requests to the API by curl, for what a kubectl would not send or would not show.
+//! Raw API requests with curl, for requests that kubectl would not send and responses that it would hide.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -9,10 +9,10 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 
-/// Longest that curl waits for an answer.
+/// Timeout for curl, in seconds.
 const TIMEOUT_SECONDS: &str = "30";
 
-/// Who asks.
+/// Client credentials for a request.
 #[derive(Clone, Debug)]
 pub enum Credential {
     None,
@@ -20,7 +20,7 @@ pub enum Credential {
     Token(String),
 }
 
-/// The address of an API, the authority that it is trusted by, and who asks.
+/// An API server address, its CA and the client credentials.
 #[derive(Clone, Debug)]
 pub struct Rest {
     pub server: String,
@@ -28,7 +28,7 @@ pub struct Rest {
     pub credential: Credential,
 }
 
-/// An answer that came, whatever it says.
+/// An HTTP response with any status code.
 #[derive(Clone, Debug)]
 pub struct RestResponse {
     pub code: u16,
@@ -36,7 +36,7 @@ pub struct RestResponse {
 }
 
 impl RestResponse {
-    /// The body as JSON; of a watch, its first event.
+    /// Parses the body as JSON. For a watch, returns the first event.
     pub fn json(&self) -> Result<Value> {
         let mut documents = serde_json::Deserializer::from_str(&self.text).into_iter();
         documents
@@ -47,7 +47,7 @@ impl RestResponse {
 }
 
 impl Rest {
-    /// As the user of a kubeconfig; its credentials are written below `scratch`.
+    /// Returns a client with the credentials of a kubeconfig, which are written to files under `scratch`.
     pub fn of_kubeconfig(kubeconfig: &Path, scratch: &Path) -> Result<Self> {
         let text = std::fs::read_to_string(kubeconfig)?;
         let document: Value = serde_yaml_ng::from_str(&text)?;
@@ -99,7 +99,7 @@ impl Rest {
         command
     }
 
-    /// One request. An error is one of the connection, with curl's words.
+    /// Sends one request. Only connection failures are errors; they carry curl's message.
     pub fn send(
         &self,
         method: &str,
@@ -116,12 +116,12 @@ impl Rest {
             .stderr(Stdio::piped());
         if !body.is_empty() {
             command.args(["--header", &format!("Content-Type: {media_type}")]);
-            // No pause for a `100 Continue`.
+            // Do not wait for `100 Continue`.
             command.args(["--header", "Expect:", "--data-binary", "@-"]);
         }
         let mut child = command.spawn().context("failed to run curl")?;
         let mut input = child.stdin.take().context("piped")?;
-        // A server that has refused reads no further, and says so in its answer.
+        // A server that rejects the request stops reading the body. Its response has the reason.
         let _ = input.write_all(body);
         drop(input);
         let output = child.wait_with_output()?;
@@ -138,7 +138,7 @@ impl Rest {
         })
     }
 
-    /// Several documents over one connection.
+    /// Fetches several JSON documents over one connection.
     pub fn get_all(&self, paths: &[String]) -> Result<Vec<Value>> {
         let mut command = self.command();
         command.args(paths.iter().map(|path| format!("{}{path}", self.server)));

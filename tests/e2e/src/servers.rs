@@ -1,4 +1,4 @@
-//! The servers of a cluster, asked by today's client.
+//! Queries and changes a cluster's Raft membership with the current gRPC client.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use trireme_client::{Client, ClientConfig};
 
 use crate::{Cluster, eventually};
 
-/// A server that comes back has little to catch up with; a loaded machine takes its time.
+/// Timeout for a server to rejoin. It has little to catch up on, but the host may be loaded.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub struct Servers {
@@ -19,7 +19,7 @@ pub struct Servers {
 }
 
 impl Servers {
-    /// By the administrator's credentials, as the first server keeps them.
+    /// Connects with the administrator credentials stored on the first server.
     pub fn of(cluster: &Cluster) -> Result<Self> {
         let tls = cluster.data().join("server-1/tls");
         let read = |name: &str| {
@@ -40,7 +40,7 @@ impl Servers {
             names.collect::<Result<_>>()?,
             addresses.collect::<Result<_>>()?,
         );
-        // Connections are made and kept by tasks of the runtime.
+        // The client's connections are driven by tasks on this runtime.
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
             .enable_all()
@@ -56,7 +56,7 @@ impl Servers {
         })
     }
 
-    /// Their names, the leader's first.
+    /// Returns the server names, with the leader first.
     pub fn leader_first(&self) -> Result<Vec<String>> {
         let (leader, _) = eventually("a leader is elected", TIMEOUT, || {
             let all = self.status()?;
@@ -71,7 +71,7 @@ impl Servers {
             .collect())
     }
 
-    /// Waits until the process `pid` serves as a member that has what the others have.
+    /// Waits until process `pid` is a healthy member that has caught up with the others.
     pub fn wait_until_serving(&self, pid: i32) -> Result<()> {
         eventually("the server is a healthy member again", TIMEOUT, || {
             let all = self.status()?;
@@ -89,7 +89,7 @@ impl Servers {
         Ok(())
     }
 
-    /// Takes a server out of the group, as `trireme member remove` does.
+    /// Removes a server from the Raft group, like `trireme member remove`.
     pub fn remove(&self, name: &str) -> Result<()> {
         let all = self.status()?;
         let mut servers = all.into_iter().filter_map(|one| one.server);
@@ -112,5 +112,5 @@ impl Servers {
     }
 }
 
-/// Entries that a member under load may lack at any moment.
+/// Number of log entries that a healthy member may lag behind under load.
 const LAG_ENTRIES: u64 = 50;

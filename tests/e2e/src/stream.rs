@@ -1,4 +1,4 @@
-//! A stream of writes, and watches that follow it: what clients were told, recorded for `check` to judge.
+//! A continuous writer and watches on its objects. Records what the clients observe for the consistency checkers.
 
 use std::io::{BufRead, BufReader};
 use std::path::Path;
@@ -14,31 +14,31 @@ use trireme_check::watch::{Observation, Session, Watcher, Write};
 use crate::rest::{Credential, Rest};
 use crate::{Kubectl, eventually, kubectl};
 
-/// For what is on its way on a loaded machine.
+/// Timeout for pending writes and events on a loaded host.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// Before a watch that was refused asks again.
+/// Delay before a closed or rejected watch reconnects.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A write that has happened for certain.
+/// A write that the server acknowledged.
 #[derive(Clone, Debug)]
 pub struct Acknowledged {
     pub write: Write,
-    /// From the first try to the answer.
+    /// Time from the first attempt to the acknowledgement.
     pub waited: Duration,
     pub at: Instant,
 }
 
-/// The stock Python client, which creates and updates ConfigMaps one after the other.
+/// The official Python client, creating and updating ConfigMaps sequentially.
 pub struct Writer {
     child: Child,
-    /// Closed to end it.
+    /// Closing stdin stops the writer.
     input: Option<ChildStdin>,
     acknowledged: Arc<Mutex<Vec<Acknowledged>>>,
     reader: Option<JoinHandle<Result<()>>>,
 }
 
 impl Writer {
-    /// Starts it. Its objects are named `prefix-N` and labelled `writer: prefix`.
+    /// Starts the writer. Its objects are named `prefix-N` and labelled `writer: prefix`.
     pub fn start(
         kubectl: &Kubectl,
         namespace: &str,
@@ -92,14 +92,14 @@ impl Writer {
         })
     }
 
-    /// How many writes have happened.
+    /// Returns the number of acknowledged writes.
     pub fn count(&self) -> usize {
         locked(&self.acknowledged).len()
     }
 
-    /// Waits until a write that began after this call has happened.
+    /// Waits until a write that began after this call is acknowledged.
     pub fn wait_for_progress(&self) -> Result<()> {
-        // One may have been on its way.
+        // One write may already be in flight.
         let wanted = self.count() + 2;
         eventually("writes make progress", TIMEOUT, || {
             let count = self.count();
@@ -109,14 +109,14 @@ impl Writer {
         Ok(())
     }
 
-    /// The longest that any write since `begin` had to wait.
+    /// Returns the highest latency of any write acknowledged since `begin`.
     pub fn longest_wait_since(&self, begin: Instant) -> Duration {
         let writes = locked(&self.acknowledged);
         let since = writes.iter().rev().take_while(|one| one.at >= begin);
         since.map(|one| one.waited).max().unwrap_or_default()
     }
 
-    /// Ends it after the write that it is at; answers everything that was acknowledged, in order.
+    /// Stops the writer after its current write. Returns all acknowledged writes in order.
     pub fn finish(mut self) -> Result<Vec<Acknowledged>> {
         drop(self.input.take());
         let status = self.child.wait()?;
@@ -139,7 +139,7 @@ impl Drop for Writer {
     }
 }
 
-/// A watch by curl of one writer's objects, resumed by revision at the same address whenever it ends.
+/// A curl watch on one writer's objects. Whenever it closes, it resumes from the last revision at the same address.
 pub struct Watch {
     shared: Arc<Mutex<Shared>>,
     reader: Option<JoinHandle<Result<()>>>,
@@ -147,14 +147,14 @@ pub struct Watch {
 
 struct Shared {
     record: Watcher,
-    /// The newest revision that it was told of.
+    /// The newest revision received.
     newest: u64,
     curl: Option<Child>,
     ended: bool,
 }
 
 impl Watch {
-    /// Follows what happens after the revision `after`.
+    /// Starts watching from the revision `after`.
     pub fn start(name: &str, rest: &Rest, namespace: &str, prefix: &str, after: u64) -> Self {
         let shared = Arc::new(Mutex::new(Shared {
             record: Watcher {
@@ -180,7 +180,7 @@ impl Watch {
         }
     }
 
-    /// Waits until it has been told of `revision`; answers all that it was told.
+    /// Waits until the watch has received `revision`. Returns everything that it received.
     pub fn finish(mut self, revision: u64) -> Result<Watcher> {
         eventually("the watch receives the last write", TIMEOUT, || {
             let newest = locked(&self.shared).newest;
@@ -213,7 +213,7 @@ impl Watch {
 
 impl Drop for Watch {
     fn drop(&mut self) {
-        // What it found is told where it is finished; here the test has failed already.
+        // `finish` reports errors. If the watch is dropped without it, the test has already failed.
         let _ = self.end();
     }
 }
@@ -247,7 +247,7 @@ fn run_watch(shared: &Mutex<Shared>, rest: &Rest, url: &str) -> Result<()> {
             output
         };
         for line in BufReader::new(output).lines() {
-            // The connection may have been cut within a line: it is told again.
+            // The connection may close in the middle of a line. The resumed watch delivers that event again.
             let Ok(event) = serde_json::from_str::<Value>(&line?) else {
                 break;
             };
@@ -268,7 +268,7 @@ fn run_watch(shared: &Mutex<Shared>, rest: &Rest, url: &str) -> Result<()> {
         }
         let curl = locked(shared).curl.take();
         if let Some(mut curl) = curl {
-            // It may have ended by itself.
+            // curl may have exited already.
             let _ = curl.kill();
             curl.wait()?;
         }
@@ -276,7 +276,7 @@ fn run_watch(shared: &Mutex<Shared>, rest: &Rest, url: &str) -> Result<()> {
     }
 }
 
-/// What a line of a watch says; `None` where the server cannot answer now.
+/// Parses a watch event. Returns `None` for a retryable error status.
 fn observation(event: &Value) -> Result<Option<Observation>> {
     let object = &event["object"];
     let metadata = &object["metadata"];
@@ -301,7 +301,7 @@ fn observation(event: &Value) -> Result<Option<Observation>> {
                 value: Some(value.parse()?),
             })))
         }
-        // A Status in the place of a stream, or at its end.
+        // A `Status` object, either instead of the stream or at its end.
         _ => {
             let status = if event["kind"] == "Status" {
                 event
@@ -321,7 +321,7 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
         .unwrap_or_else(|poisoned| poisoned.into_inner())
 }
 
-/// The same API at another address.
+/// Returns a client with the same credentials for another server address.
 pub fn at(rest: &Rest, address: &str) -> Rest {
     Rest {
         server: format!("https://{address}"),

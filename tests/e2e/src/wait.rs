@@ -1,14 +1,14 @@
-//! Waiting for conditions.
+//! Polls a condition until it holds or a timeout expires.
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 
-/// Between looks; a condition is seen at most this late.
+/// Interval between checks, and so the longest detection delay.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Looks until `look` answers a value; what it answers as an error meanwhile is the reason given when
-/// `limit` has passed. Answers the value and how long it took.
+/// Calls `check` until it succeeds, and returns its value and the elapsed time. After `timeout`, fails with the last
+/// error.
 pub fn eventually<T>(
     what: &str,
     timeout: Duration,

@@ -1,7 +1,7 @@
-//! Webhooks and policies as users register them, by stock kubectl: pods are changed, refused and warned about by a server of
-//! the test, and by expressions.
+//! Admission webhooks and ValidatingAdmissionPolicy, registered with kubectl. A webhook server in the test mutates,
+//! rejects and warns about pods, and a CEL policy rejects Deployments.
 //!
-//! The only program that answers over TLS, which is why it is one of its own.
+//! This is a separate test binary because it is the only one that serves TLS.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
@@ -21,18 +21,18 @@ use serde_json::{Value, json};
 const UP: [&str; 5] = ["--servers", "3", "--nodes", "0", "--no-sample"];
 const SERVERS: [&str; 3] = ["server-1", "server-2", "server-3"];
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// What is registered holds on every server within this.
+/// Time within which a new policy must take effect on every server.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(1);
 const SERVICE: &str = "hook.default.svc";
 
-/// A webhook outside the cluster's machines, where they reach the machine that they are all on.
+/// A webhook server on the host, at the bridge address that all machines can reach.
 struct Webhook {
     address: SocketAddr,
     bundle: String,
 }
 
 impl Webhook {
-    /// Answers until the test's process ends.
+    /// Starts the server, which runs until the test process exits.
     fn start(cluster: &Cluster) -> Result<Webhook> {
         let state = cluster.state()?;
         let gateway = state["ipv6"]["gateway"]
@@ -67,7 +67,7 @@ impl Webhook {
         })
     }
 
-    /// A configuration whose webhook is asked about pods at `path`.
+    /// Returns a webhook configuration that sends pod creations to `path`.
     fn configuration(&self, kind: &str, path: &str, client: &Value) -> String {
         let mut client = client.clone();
         client["caBundle"] = self.bundle.as_str().into();
@@ -81,7 +81,7 @@ impl Webhook {
     }
 }
 
-/// One question and its answer.
+/// Handles one AdmissionReview request.
 fn handle_review(config: Arc<ServerConfig>, stream: TcpStream) -> Result<()> {
     stream.set_read_timeout(Some(TIMEOUT))?;
     let mut stream = BufReader::new(StreamOwned::new(ServerConnection::new(config)?, stream));
@@ -174,7 +174,7 @@ fn run(kubectl: &Kubectl, name: &str) -> Result<std::process::Output> {
     kubectl.run(&["run", name, "--image=trireme.local/hello"])
 }
 
-/// A pod that a webhook behind a Service has changed, and one that the cluster's own controllers have made.
+/// Checks that a mutating webhook behind a Service applies to pods created by users and by controllers.
 fn check_mutation(new: &Kubectl, old: &Kubectl, webhook: &Webhook) -> Result<()> {
     let (address, port) = (webhook.address.ip(), webhook.address.port());
     let family = if address.is_ipv6() { "IPv6" } else { "IPv4" };
@@ -238,7 +238,7 @@ fn check_validation(kubectl: &Kubectl, webhook: &Webhook) -> Result<()> {
     Ok(())
 }
 
-/// A policy refuses at every server, as soon as it is there.
+/// Checks that a new policy is promptly enforced on every server.
 fn policies(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
     kubectl.apply(
         "

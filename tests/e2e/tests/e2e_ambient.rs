@@ -1,5 +1,5 @@
-//! The mesh without sidecars on two nodes: what a label gives to pods, and what holds when the node's proxy or agent dies,
-//! when tokens end and when the mesh gets a new root.
+//! Ambient mesh on two nodes: enrollment by label, and behaviour when the node proxy or agent dies, tokens expire or
+//! the root CA rotates.
 
 use std::net::SocketAddr;
 use std::os::unix::fs::FileExt as _;
@@ -18,22 +18,22 @@ const TIMEOUT: Duration = Duration::from_secs(90);
 const CONDITION: &str = "mesh.trireme.io/Ambient";
 const LABEL: &str = "istio.io/dataplane-mode";
 const NODES: [&str; 2] = ["node-1", "node-2"];
-/// Of Debian's package libfaketime.
+/// Path of the library in Debian's `libfaketime` package.
 const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
 
-/// A workload of one pod, as `NAME.NAMESPACE`; its Deployment, Service and service account have its name.
+/// A single-pod workload, as name and namespace. Its Deployment, Service and ServiceAccount share the name.
 #[derive(Clone, Copy)]
 struct App(&'static str, &'static str);
 
-/// Enrolled by their namespace. The caller runs as the user whom a sidecar's rules let pass.
+/// `CALLER` and `WEB` are enrolled by their namespace. The caller runs with the UID that sidecar interception exempts.
 const CALLER: App = App("caller", "shop");
 const WEB: App = App("web", "shop");
-/// There too: one opts out, and one may not speak with the servers.
+/// In the same namespace, `OUTSIDER` opts out and a NetworkPolicy blocks `CUT_OFF` from reaching the servers.
 const OUTSIDER: App = App("outsider", "shop");
 const CUT_OFF: App = App("cut-off", "shop");
-/// Has a sidecar.
+/// A workload with a sidecar.
 const SIDE: App = App("side", "sidecars");
-/// Labelled while it runs.
+/// A workload that is labelled while it runs.
 const LATE: App = App("late", "default");
 
 fn manifests(App(name, namespace): App, node: &str, change: impl Fn(&mut Value)) -> [Value; 3] {
@@ -43,7 +43,7 @@ fn manifests(App(name, namespace): App, node: &str, change: impl Fn(&mut Value))
         "metadata": {"labels": {"app": name}},
         "spec": {
             "nodeName": node, "serviceAccountName": name, "terminationGracePeriodSeconds": 1,
-            // However long its agent is away.
+            // Prevent eviction, however long the node agent is down.
             "tolerations": [{"operator": "Exists"}],
             "containers": [{"name": "app", "image": "trireme.local/hello", "readinessProbe": probe, "livenessProbe": probe}],
         },
@@ -118,7 +118,7 @@ impl Mesh {
         self.cluster.data().join(node)
     }
 
-    /// Asks a port of the pod from inside, as `kubectl port-forward` does.
+    /// Sends a request to a port of the pod from inside its network namespace, like `kubectl port-forward`.
     fn request(&self, pod: &Value, port: u16, path: &str) -> Result<Response> {
         let networks = self.data_of(text(&pod["spec"]["nodeName"])?).join("netns");
         let network = networks.join(text(&pod["metadata"]["uid"])?);
@@ -126,7 +126,7 @@ impl Mesh {
         trireme_network::run_in(&network, || http::get(address, "localhost", path, &[]))?
     }
 
-    /// Has one application call another, which answers the headers that it got.
+    /// Makes one application call another, which echoes the request headers.
     fn call(&self, from: &Value, App(name, namespace): App) -> Result<Response> {
         self.request(from, 8080, &format!("/call/{name}.{namespace}/headers"))
     }
@@ -146,7 +146,7 @@ impl Mesh {
         })
     }
 
-    /// The server's proxy tells the application both ends of mutual TLS.
+    /// Waits until a call uses mTLS. The server-side proxy passes both identities to the application in a header.
     fn expect_mtls(&self, from: App, to: App) -> Result<()> {
         let identity =
             |App(name, namespace)| format!("spiffe://cluster.local/ns/{namespace}/sa/{name}");
@@ -165,7 +165,7 @@ impl Mesh {
         })
     }
 
-    /// Waits until the pod's condition is so; answers the pod.
+    /// Waits until the pod's ambient condition has `status`, and returns the pod.
     fn wait_for_condition(&self, app: App, status: Option<&str>) -> Result<Value> {
         wait_for(&format!("{}'s condition is {status:?}", app.0), || {
             let pod = self.pod(app)?;
@@ -178,7 +178,7 @@ impl Mesh {
         })
     }
 
-    /// The node's proxy, if one runs.
+    /// Returns the PID of the node proxy, if it is running.
     fn proxy(&self, node: &str) -> Option<i32> {
         let directory = self.data_of(node).join("mesh");
         let pid = std::fs::read_to_string(directory.join("proxy.pid")).ok()?;
@@ -210,7 +210,7 @@ impl Mesh {
     }
 }
 
-/// All in one `apply`, so that nodes may hear of pods before they hear of their namespace.
+/// Creates the workloads in one `apply`, so that nodes may see pods before their namespace.
 fn start(mesh: &Mesh) -> Result<()> {
     ensure!(
         NODES
@@ -271,7 +271,7 @@ fn start(mesh: &Mesh) -> Result<()> {
             "{pod}"
         );
     }
-    // Long after its network policy.
+    // Create this workload well after its NetworkPolicy.
     let list =
         json!({"apiVersion": "v1", "kind": "List", "items": manifests(CUT_OFF, "node-1", |_| {})});
     mesh.kubectl.apply(&list.to_string()).map(drop)
@@ -373,14 +373,14 @@ fn no_start_without_the_proxy(mesh: &Mesh) -> Result<()> {
         .map(drop)
 }
 
-/// The next agent finds the proxy, and gives it a pod that is labelled meanwhile.
+/// Checks that a restarted agent adopts the running proxy and enrolls a pod that was labelled in the meantime.
 fn killed_agent(mesh: &Mesh) -> Result<()> {
     let proxy = mesh.proxy("node-2");
     mesh.expect_plaintext(CALLER, LATE)?;
     let args = mesh.cluster.stop_machine("node-2", Signal::SIGKILL)?;
     mesh.expect_mtls(CALLER, WEB)?;
     mesh.kubectl(&format!("label pods -l app=late {LABEL}=ambient"))?;
-    // The label alone tells no client to speak TLS.
+    // The label alone must not make clients use mTLS.
     mesh.expect_plaintext(CALLER, LATE)?;
     mesh.cluster
         .start_machine("node-2", &e2e::cluster::trireme()?, &args)?;
@@ -399,10 +399,11 @@ fn killed_proxy(mesh: &Mesh) -> Result<()> {
     mesh.kill_proxy("node-2")?;
     mesh.expect_mtls(CALLER, WEB)?;
     mesh.expect_mtls(CALLER, LATE)?;
-    // Without an agent it stays away: what passed in the clear a moment ago does not pass now.
+    // Without an agent the proxy is not restarted, and traffic must fail closed, including plaintext that passed
+    // before.
     let (outsider, late) = (mesh.pod(OUTSIDER)?, mesh.pod(LATE)?);
     let args = mesh.cluster.stop_machine("node-2", Signal::SIGKILL)?;
-    // By addresses: names are answered by the agent.
+    // Use IP addresses, because the agent serves DNS.
     let both_ways = || {
         let call = |from, to: &Value| {
             let path = format!("/call/{}:8080/", text(&to["status"]["podIP"])?);
@@ -449,7 +450,7 @@ fn unenrollment(mesh: &Mesh) -> Result<()> {
     }
     mesh.kubectl(&format!("label namespace shop {LABEL}=ambient"))?;
     mesh.expect_call(SIDE, WEB, "and is denied again", |it| it.status == 403)?;
-    // Their probes have asked the applications all the time.
+    // No restarts means that the probes reached the applications throughout.
     for app in [WEB, LATE] {
         let status = &mesh.pod(app)?["status"];
         ensure!(
@@ -486,7 +487,7 @@ fn label_enrolls_pods_in_ambient_mesh() -> Result<()> {
     mesh.cluster.down()
 }
 
-/// What `trireme mesh identity` says of the caller and of the server.
+/// Returns the output of `trireme mesh identity` for the caller and the server.
 fn certificates(mesh: &Mesh) -> Result<[Value; 2]> {
     let of = |app| {
         let pod = mesh.pod(app)?;
@@ -498,7 +499,7 @@ fn certificates(mesh: &Mesh) -> Result<[Value; 2]> {
     Ok([of(CALLER)?, of(WEB)?])
 }
 
-/// The tokens that the nodes' proxies have for their pods.
+/// Returns the service account tokens that the node proxies hold for their pods.
 fn tokens(mesh: &Mesh) -> Result<Vec<String>> {
     let mut all = Vec::new();
     for node in NODES {
@@ -519,7 +520,8 @@ fn is_token_valid(mesh: &Mesh, token: &str) -> Result<bool> {
     Ok(response["status"]["authenticated"] == true)
 }
 
-/// `set_clock` lets more than a token's life pass, for all but the proxies. Certificates must be short already.
+/// Checks token renewal. `set_clock` advances all clocks except the proxies' past the token lifetime. Certificates must
+/// already be short-lived.
 fn token_renewal(mesh: &Mesh, set_clock: impl Fn() -> std::io::Result<()>) -> Result<()> {
     let all_are = |valid: bool, tokens: &[String]| {
         ensure!(
@@ -554,11 +556,11 @@ fn token_renewal(mesh: &Mesh, set_clock: impl Fn() -> std::io::Result<()>) -> Re
             Ok(())
         },
     )?;
-    // By the proxies' clocks those begin in half a day.
+    // By the proxies' clocks, the new certificates are not valid for another half day.
     mesh.expect_call(CALLER, WEB, "and fails", |it| it.status == 503)
 }
 
-/// Makes certificates short, and gives every request a handshake of its own.
+/// Checks root CA rotation, with short-lived certificates and a new handshake for every request.
 fn root_rotation(mesh: &Mesh) -> Result<()> {
     let old = certificates(mesh)?;
     mesh.kubectl.apply(
@@ -601,8 +603,8 @@ spec: {host: web, trafficPolicy: {connectionPool: {http: {maxRequestsPerConnecti
     mesh.expect_mtls(CALLER, WEB)
 }
 
-/// The clocks of server and agents are five minutes ahead of the proxies', which get nothing of their environment, and then
-/// thirteen hours.
+/// The server and agent clocks run five minutes, and later thirteen hours, ahead of the proxies, which do not inherit
+/// their environment.
 #[test]
 #[ignore = "waits for tokens and certificates to be renewed"]
 fn pods_survive_token_expiry_and_root_rotation_with_clock_skew() -> Result<()> {
@@ -611,7 +613,7 @@ fn pods_survive_token_expiry_and_root_rotation_with_clock_skew() -> Result<()> {
         "{FAKETIME} is missing; install it with `scripts/setup.sh test`"
     );
     let clock = tempfile::NamedTempFile::new()?;
-    // In place and of one length: whoever reads meanwhile finds one or the other.
+    // Overwrite in place with a fixed length, so that a concurrent reader sees either the old or the new value.
     let set_clock = |offset: &[u8; 5]| clock.as_file().write_all_at(offset, 0);
     set_clock(b"+005m")?;
     let cluster = Cluster::up_with(

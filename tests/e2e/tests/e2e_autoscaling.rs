@@ -1,4 +1,4 @@
-//! `kubectl top` and `kubectl autoscale`, with nothing installed for them.
+//! `kubectl top` and `kubectl autoscale` with the built-in resource metrics API.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use e2e::{Cluster, Kubectl, Registry, Rest, eventually};
 const TIMEOUT: Duration = Duration::from_secs(60);
 const TIMEOUT_FLAG: &str = "--timeout=60s";
 const KUBECTL: &str = "1.37";
-/// A pod may use four times as much as it asks for.
+/// A busy-looping Deployment whose CPU limit is four times its request.
 const BUSY: &str = "apiVersion: apps/v1
 kind: Deployment
 metadata: {name: busy}
@@ -60,7 +60,7 @@ fn busy_pod_is_measured_and_autoscaled() -> Result<()> {
     cluster.down()
 }
 
-/// The amount before a unit, in a column of a table's only row.
+/// Parses the number before `unit` in a column of a single-row table.
 fn amount(table: &str, column: usize, unit: &str) -> Result<u64> {
     let mut cells = table.split_whitespace();
     let cell = cells.nth(column).context("table has too few columns")?;
@@ -91,7 +91,7 @@ fn check_top(kubectl: &Kubectl) -> Result<()> {
     Ok(())
 }
 
-/// A program that a role allows it reads the node's series.
+/// Checks that a scraper with the right RBAC role can read the node's metrics.
 fn check_scraping(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
     let names = kubectl.ok(&["get", "nodes", "-o", "name"])?;
     let node = names.trim().trim_start_matches("node/");
@@ -114,7 +114,7 @@ fn check_scraping(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
         ),
         ..admin.with(Credential::Token(token.trim().to_owned()))
     };
-    // A refusal counts for a while, so it is another page that is refused.
+    // Authorization denials are cached, so test the denial on a different endpoint.
     let denied = agent.send("GET", "/stats/summary", "", b"")?;
     ensure!(denied.code == 403, "{} {}", denied.code, denied.text);
     let role = [

@@ -1,5 +1,5 @@
-//! Bad input, end to end: by both stock kubectls, and raw over HTTPS where kubectl would not send it or
-//! would not show the answer. Each case gets Kubernetes' own code, reason and field, and changes nothing.
+//! Invalid input, end to end: through both kubectl versions, and as raw HTTPS where kubectl would not send the request
+//! or show the response. Each case must fail with the same code, reason and field as in Kubernetes, and change nothing.
 
 #[path = "e2e_bad_input/limits.rs"]
 mod limits;
@@ -18,14 +18,14 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const PODS: &str = "/api/v1/namespaces/default/pods";
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
-/// Over the limit of 1.5 MiB.
+/// Exceeds the object size limit of 1.5 MiB.
 const BIG_BYTES: usize = 3_000_000;
-/// Two of them are over the limit of a ConfigMap's data, 1 MiB.
+/// Two values of this size exceed the 1 MiB limit on ConfigMap data.
 const HALF_BYTES: usize = 850_000;
-/// Kept short, so that a version expires while the test waits.
+/// Short history retention, so that a resource version expires during the test.
 const HISTORY: (&str, &str) = ("TRIREME_HISTORY_SECONDS", "3");
 
-/// What became of each case.
+/// Results of all cases.
 struct Table {
     rest: Rest,
     collections: Vec<String>,
@@ -34,7 +34,7 @@ struct Table {
 }
 
 impl Table {
-    /// Makes sure that the case was refused as it should be, and that every object is as it was.
+    /// Runs a case, and checks that it was rejected as expected and that no object changed.
     fn case(
         &mut self,
         client: &str,
@@ -63,7 +63,7 @@ impl Table {
         Ok(())
     }
 
-    /// What kept a group of cases from its end is one fault among the others.
+    /// Records an error that aborted a group of cases as one more failure.
     fn record_error(&mut self, done: Result<()>) {
         if let Err(error) = done {
             self.failures.push(format!("{error:#}"));
@@ -81,7 +81,7 @@ impl Table {
     }
 }
 
-/// Every collection that can be listed, but those that the cluster itself writes all the time.
+/// Returns the path of every listable collection, except those that the cluster writes continuously.
 fn collections(rest: &Rest) -> Result<Vec<String>> {
     let groups = rest.get_all(&["/apis".to_owned()])?.remove(0);
     let mut paths = vec!["/api/v1".to_owned()];
@@ -102,7 +102,7 @@ fn collections(rest: &Rest) -> Result<Vec<String>> {
             let name = resource["name"]
                 .as_str()
                 .context("discovery resource has no name")?;
-            // Heartbeats, and what nodes tell of themselves.
+            // Skip heartbeats, node status and events.
             if listed && !matches!(name, "leases" | "nodes" | "events") {
                 collections.push(format!("{path}/{name}"));
             }
@@ -111,7 +111,7 @@ fn collections(rest: &Rest) -> Result<Vec<String>> {
     Ok(collections)
 }
 
-/// The version of every object.
+/// Returns the `resourceVersion` of every object.
 fn versions(rest: &Rest, collections: &[String]) -> Result<BTreeMap<String, String>> {
     let mut versions = BTreeMap::new();
     for (collection, list) in collections.iter().zip(rest.get_all(collections)?) {
@@ -185,7 +185,7 @@ fn pod(name: &str, container: &str, rest: &str) -> String {
     )
 }
 
-/// What kubectl says; the older and the newer word some of it themselves.
+/// Runs the kubectl cases. The two versions word some client-side errors differently.
 fn kubectl_cases(table: &mut Table, kubectl: &Kubectl, version: &str, stale: &str) -> Result<()> {
     let older = version == VERSIONS[0];
     let pick = |one: &'static str, other: &'static str| if older { one } else { other };
@@ -367,13 +367,13 @@ fn kubectl_cases(table: &mut Table, kubectl: &Kubectl, version: &str, stale: &st
     Ok(())
 }
 
-/// The first line, as much of it as a table holds.
+/// Returns the first line, truncated to fit the results table.
 fn first_line(text: &str) -> String {
     let line = text.lines().next().unwrap_or_default();
     line.chars().take(150).collect()
 }
 
-/// What a refusal must say: code, reason, part of the message, and the field among its causes.
+/// An expected error: status code, reason, a message substring, and a field listed in its causes.
 struct ExpectedError {
     code: u16,
     reason: &'static str,
@@ -502,7 +502,7 @@ fn raw_cases(table: &mut Table, rest: &Rest, stale: &str) -> Result<()> {
             )
         })?;
     }
-    // A ConfigMap may also grow beyond its own limit by a patch that is within it.
+    // A patch that is itself small enough can still push a ConfigMap over its limit.
     let half = json!({"data": {"other": "y".repeat(HALF_BYTES)}}).to_string();
     let response = rest.send("PATCH", &there, MERGE, half.as_bytes())?;
     ensure!(
@@ -524,7 +524,8 @@ fn raw_cases(table: &mut Table, rest: &Rest, stale: &str) -> Result<()> {
     })
 }
 
-/// Who may not: another authority's certificate, an expired one, one without rights, none, a forged token.
+/// Runs the authentication and authorization cases: an untrusted, expired, unprivileged or missing certificate, and a
+/// forged token.
 fn credential_cases(table: &mut Table, cluster: &Cluster, rest: &Rest) -> Result<()> {
     let scratch = cluster.scratch();
     let own = TestCa::of_server(&cluster.data().join("server-1"))?;
@@ -567,7 +568,7 @@ fn credential_cases(table: &mut Table, cluster: &Cluster, rest: &Rest) -> Result
             check(&response, &expected)
         })?;
     }
-    // The other way round: a client that trusts another authority says nothing to this server.
+    // Conversely, a client that trusts a different CA must reject this server.
     let other = scratch.join("another-authority.pem");
     std::fs::write(&other, TestCa::untrusted()?.certificate_pem())?;
     for version in VERSIONS {
@@ -592,7 +593,7 @@ fn credential_cases(table: &mut Table, cluster: &Cluster, rest: &Rest) -> Result
     Ok(())
 }
 
-/// A version that has been compacted: an error within the watch's stream, and an answer to an exact list.
+/// Checks that a compacted resource version yields 410: as an event in a watch, and as the response to an exact list.
 fn expired_version_cases(
     table: &mut Table,
     cluster: &Cluster,
@@ -605,7 +606,7 @@ fn expired_version_cases(
         .context("object has no resourceVersion")?;
     let exact = format!("{CONFIG_MAPS}?resourceVersion={old}&resourceVersionMatch=Exact");
     eventually("the version expires", TIMEOUT, || {
-        // Compaction follows writes.
+        // Compaction is driven by writes.
         rest.send(
             "PATCH",
             &format!("{CONFIG_MAPS}/there"),
@@ -653,7 +654,7 @@ fn expired_version_cases(
     Ok(())
 }
 
-/// Pods that cannot start say why, and start once they can.
+/// Checks that pods with missing dependencies report the reason, and start once the dependencies exist.
 fn missing_dependency_cases(kubectl: &Kubectl) -> Result<()> {
     let mount = ", volumeMounts: [{name: v, mountPath: /v}]";
     let of_config_map = pod(
@@ -671,7 +672,7 @@ fn missing_dependency_cases(kubectl: &Kubectl) -> Result<()> {
         ", env: [{name: A, valueFrom: {configMapKeyRef: {name: missing, key: a}}}]",
         "",
     );
-    // A port that nobody listens on; what a registry says of a wrong password is in e2e_pods.
+    // Nothing listens on this port. `e2e_pods` covers registry authentication errors.
     let of_image = pod("of-image", "", "").replace("trireme.local/hello", "127.0.0.1:9/none:v1");
     for manifest in [&of_config_map, &of_secret, &of_variable, &of_image] {
         kubectl.apply(manifest)?;

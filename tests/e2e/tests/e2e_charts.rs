@@ -1,5 +1,5 @@
-//! A Helm chart of the usual shape (`tests/charts/shop`): it installs, upgrades, rolls back and uninstalls, with its hooks and its
-//! custom resource. And on the same cluster every verb of each kubectl (`verbs.sh`).
+//! Installs, upgrades, rolls back and uninstalls a typical Helm chart (`tests/charts/shop`) with hooks and a custom
+//! resource. Also runs every verb of each kubectl version (`verbs.sh`) on the same cluster.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -14,7 +14,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const KUBECTL: &str = "1.37";
 const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../charts/shop");
 const HOST: &str = "shop.example.com";
-/// What every call waits for, at most.
+/// Flags that make Helm wait, with a timeout.
 const WAIT: [&str; 2] = ["--wait", "--timeout=120s"];
 
 struct Helm {
@@ -103,7 +103,7 @@ fn helm_chart_lifecycle() -> Result<()> {
         let again = helm.fails(&install)?;
         ensure!(again.contains("still in use"), "{again}");
 
-        // Another program, another text, one more of the store.
+        // Upgrade to a new image, a new greeting and one more store replica.
         let newer = ["--set=image.tag=v2,greeting=hello,store.replicas=3"];
         helm.ok(&[&upgrade[..], &newer].concat())?;
         check_greeting(gateway, "hello from shop")?;
@@ -113,12 +113,12 @@ fn helm_chart_lifecycle() -> Result<()> {
             "{:?}",
             versions(&kubectl)?
         );
-        // The same once more changes nothing that runs.
+        // Repeating the upgrade must not restart any pod.
         let before = pods(&kubectl)?;
         helm.ok(&[&upgrade[..], &newer].concat())?;
         ensure!(pods(&kubectl)? == before, "{before:?}");
 
-        // One that cannot run says so, and the way back is open.
+        // An upgrade to a missing image fails with a reason, and can be rolled back.
         let broken = ["--set=image.tag=v3", "--timeout=8s"];
         let failed = helm.fails(&[&upgrade[..4], &broken, &["--wait"]].concat())?;
         ensure!(!failed.is_empty(), "the failed upgrade printed no reason");
@@ -159,7 +159,7 @@ fn verbs(cluster: &Cluster, kubectl: &Kubectl, version: &str, image: &str) -> Re
     Ok(())
 }
 
-/// The chart's custom resource, with its definition's default.
+/// Checks the chart's custom resource, including the default from its CRD.
 fn check_offer(kubectl: &Kubectl, greeting: &str) -> Result<()> {
     let offer = kubectl.json(&["get", "offer", "shop-shop"])?;
     ensure!(
@@ -230,7 +230,7 @@ fn check_greeting(gateway: IpAddr, text: &str) -> Result<()> {
     Ok(())
 }
 
-/// Which programs the store's first pod has been, by what each left in its volume.
+/// Returns the image versions that the store's first pod has run, as recorded in its volume.
 fn versions(kubectl: &Kubectl) -> Result<Vec<String>> {
     let file = ["exec", "shop-shop-store-0", "--", "cat", "/data/versions"];
     Ok(kubectl.ok(&file)?.lines().map(str::to_owned).collect())
@@ -241,7 +241,7 @@ fn password(kubectl: &Kubectl) -> Result<String> {
     Ok(secret["data"]["password"].to_string())
 }
 
-/// The names and uids of what runs for long.
+/// Returns the sorted UIDs of the chart's long-running pods.
 fn pods(kubectl: &Kubectl) -> Result<Vec<String>> {
     let selected = "app.kubernetes.io/instance=shop,app.kubernetes.io/component";
     let pods = kubectl.ok(&[

@@ -1,4 +1,4 @@
-//! A full disk: writes are refused with a clear error, reads go on, and it recovers.
+//! Full disks: writes are rejected with a clear error, reads continue, and the cluster recovers once space is freed.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -11,11 +11,11 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 const SERVERS: usize = 3;
-/// Room for a small store and the reserve.
+/// tmpfs size, enough for a small store plus the disk reserve.
 const DISK: &str = "size=256m";
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// File systems mounted for a test, unmounted with it where `trireme down` did not.
+/// Test file systems. They are unmounted on drop unless `trireme down` has done so.
 struct Disks(Vec<PathBuf>);
 
 impl Drop for Disks {
@@ -59,7 +59,7 @@ fn full_disk_rejects_writes_and_recovers() -> Result<()> {
     let (text, _) = eventually("writes are rejected", TIMEOUT, || {
         let output = kubectl.run(&["create", "configmap", "during", "--request-timeout=5s"])?;
         let text = String::from_utf8_lossy(&output.stderr).into_owned();
-        // A write that was let through before the servers looked at their disks is taken back.
+        // Undo a write that succeeded before the servers noticed the full disk.
         if output.status.success() {
             kubectl.run(&["delete", "configmap", "during", "--request-timeout=5s"])?;
         }
@@ -70,7 +70,7 @@ fn full_disk_rejects_writes_and_recovers() -> Result<()> {
     let read = kubectl.ok(&["get", "configmap", "before", "-o", "jsonpath={.data.a}"])?;
     ensure!(read == "b", "reads must keep working: {read:?}");
 
-    // Without the leader nobody can store a vote; what is wrong can still be asked.
+    // With the leader killed, no server can persist a vote, but the status must still report the cause.
     let leader = cluster.leader()?;
     kill(Pid::from_raw(cluster.pid_of(&leader)?), Signal::SIGKILL)?;
     eventually("the cluster has no leader", TIMEOUT, || {

@@ -1,4 +1,5 @@
-//! A cluster of IPv4 that gets IPv6 while it runs: what is there goes on as it was, what is new has both.
+//! Converts a running IPv4 cluster to dual-stack. Existing pods and Services are unchanged, and new ones get both IP
+//! families.
 
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use serde_json::{Value, json};
 const TIMEOUT: Duration = Duration::from_secs(60);
 const KUBECTL: &str = "1.37";
 const NODES: [&str; 2] = ["node-1", "node-2"];
-/// As an operator adds them to the servers' flags.
+/// Dual-stack CIDRs, as an operator would set them on the servers.
 const DUAL_STACK_CIDRS: [(&str, &str); 2] = [
     ("TRIREME_CLUSTER_CIDR", "10.42.0.0/16,fd42::/56"),
     ("TRIREME_SERVICE_CIDR", "10.43.0.0/16,fd43::/112"),
@@ -94,7 +95,7 @@ fn texts(list: &Value) -> Vec<&str> {
     list.filter_map(Value::as_str).collect()
 }
 
-/// What of a pod is to stay.
+/// Returns the pod fields that must not change: its IPs and container ID.
 fn stable_fields(kubectl: &Kubectl) -> Result<Value> {
     let status = &kubectl.json(&["get", "pod", "early"])?["status"];
     let container = &status["containerStatuses"][0];
@@ -121,7 +122,7 @@ fn before(kubectl: &Kubectl, image: &str) -> Result<Value> {
     stable_fields(kubectl)
 }
 
-/// The servers have dealt ranges out, and the nodes have taken them up.
+/// Waits until the servers have assigned IPv6 pod CIDRs and the nodes have applied them.
 fn wait_for_pod_cidrs(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
     for node in NODES {
         eventually("the node has both pod CIDRs", TIMEOUT, || {
@@ -180,10 +181,10 @@ fn pods(kubectl: &Kubectl, image: &str) -> Result<()> {
     Ok(())
 }
 
-/// Whether a pod gets an answer there.
+/// Returns true if a pod gets a response from the address.
 fn is_reachable(kubectl: &Kubectl, from: &str, address: &str, port: u16) -> Result<bool> {
     let script = format!("echo GET / | nc -w 2 {address} {port}");
-    // Who is refused fails, too.
+    // A refused connection also makes the command fail, so check only its output.
     let output = kubectl.run(&["exec", from, "--", "sh", "-c", &script])?;
     Ok(!output.stdout.is_empty())
 }
@@ -225,7 +226,7 @@ fn services(kubectl: &Kubectl) -> Result<()> {
         ensure!(kinds == ["IPv4", "IPv6"], "{slices:?}");
         Ok(())
     })?;
-    // From the other node, to the Service, to its name, and to the pod's node.
+    // From the other node, test the cluster IPs, their DNS names and the pod's node.
     for address in &addresses {
         expect_reachability(kubectl, "client", address, 80, true)?;
         let name = ["exec", "client", "--", "getent", "hosts", address];
@@ -243,7 +244,7 @@ fn services(kubectl: &Kubectl) -> Result<()> {
     expect_reachability(kubectl, "client", &own, port, true)?;
     expect_reachability(kubectl, "client", &own, 8089, true)?;
 
-    // A Service of the time before asks for the other family, and gives it back.
+    // An existing Service can add the second IP family and remove it again.
     let policy = |policy: &str| {
         let patch = json!({"spec": {"ipFamilyPolicy": policy}}).to_string();
         let patch = ["patch", "service", "early", "--type=merge", "-p", &patch];

@@ -332,7 +332,7 @@ impl<'a> Fixture<'a> {
 
         self.isolate(SERVERS[0])?;
         self.isolate(SERVERS[1])?;
-        // The server ends its watches once it has given up on the quorum.
+        // The server closes its watches once it has lost quorum for long enough.
         let ended = async { while let Some(Ok(_)) = watch.next().await {} };
         let ended = async { tokio::time::timeout(TIMEOUT, ended).await };
         self.runtime

@@ -1,4 +1,4 @@
-//! What fails while a cluster works: its leader, a node's agent, a whole node.
+//! Failures in a running cluster: of the leader, a node agent and a whole node.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};
@@ -15,13 +15,14 @@ use nix::unistd::Pid;
 use serde_json::Value;
 
 const LEADER_KILLS: usize = 6;
-/// Writes go on after a killed leader within this, in the median.
+/// Limit for the median time until writes resume after the leader is killed.
 const MAX_MEDIAN_FAILOVER: Duration = Duration::from_secs(1);
-/// Writes go on beside a stopped leader within this.
+/// Time within which writes must resume while the leader is paused.
 const PAUSED_LEADER_TIMEOUT: Duration = Duration::from_secs(20);
-/// Pods of a lost node run elsewhere within this.
+/// Time within which the pods of a lost node must run elsewhere.
 const RESCHEDULE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Writes while a server is dead, and what the leader's log may grow by meanwhile: a few lines of other things.
+/// Number of writes while a server is down. `DEAD_LOG_BYTES` limits the leader's log output meanwhile to a few
+/// unrelated lines.
 const DEAD_WRITES: usize = 50;
 const DEAD_LOG_BYTES: u64 = 4096;
 const TIMEOUT: Duration = Duration::from_secs(90);
@@ -42,7 +43,7 @@ fn nothing_is_lost_when_leaders_agents_and_nodes_are_killed() -> Result<()> {
     cluster.down()
 }
 
-/// Whichever server is left has a credential for whoever takes care of the cluster.
+/// Checks that every server has a working administrator kubeconfig.
 fn administrators(cluster: &Cluster) -> Result<()> {
     for server in ["server-1", "server-2", "server-3"] {
         let machine = cluster.machine(server)?;
@@ -56,7 +57,7 @@ fn administrators(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// A token works on every server at once, also on one that has not heard yet of the account that it is of.
+/// Checks that a new token works on every server immediately, even on one that has not yet applied its ServiceAccount.
 fn new_tokens(cluster: &Cluster) -> Result<()> {
     let kubeconfig = cluster.data().join("kubeconfig");
     let admin = Rest::of_kubeconfig(&kubeconfig, cluster.scratch())?;
@@ -97,7 +98,7 @@ fn new_tokens(cluster: &Cluster) -> Result<()> {
                 .to_owned(),
         );
         let response = at(late, &admin.with(token))?.send("GET", accounts, "", b"")?;
-        // It is known, and has no rights.
+        // 403 shows that the token was authenticated; the account has no permissions.
         ensure!(response.code == 403, "{} {}", response.code, response.text);
     }
     Ok(())
@@ -130,7 +131,7 @@ fn api_endpoints_exclude(cluster: &Cluster, kubectl: &Kubectl, dead: Option<&str
     Ok(())
 }
 
-/// The others say once that a server is gone, and then keep quiet about it, however much is written.
+/// Checks that the leader logs an unreachable server once, regardless of the write rate.
 fn dead_server(cluster: &mut Cluster, kubectl: &Kubectl) -> Result<()> {
     let leader = eventually("a leader is elected", TIMEOUT, || cluster.leader())?.0;
     let servers = ["server-1", "server-2", "server-3"];
@@ -172,7 +173,7 @@ fn dead_server(cluster: &mut Cluster, kubectl: &Kubectl) -> Result<()> {
     cluster.start(&["--servers", "3", "--nodes", "2"])
 }
 
-/// A server that is taken out says so and ends, instead of serving an old state.
+/// Checks that a removed server logs its removal and exits instead of serving stale state.
 fn member_removal(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
     let leader = eventually("a leader is elected", TIMEOUT, || cluster.leader())?.0;
     let servers = ["server-1", "server-2", "server-3"];
@@ -195,8 +196,8 @@ fn member_removal(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
     Ok(())
 }
 
-/// The leader's process is stopped, as by a debugger or a machine that swaps. It still accepts connections, and kubectl
-/// comes through the balancer.
+/// Pauses the leader with SIGSTOP, as a debugger or heavy swapping would. It still accepts connections, and kubectl
+/// connects through the load balancer.
 fn leader_stop(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
     let leader = eventually("a leader is elected", TIMEOUT, || cluster.leader())?.0;
     let pid = Pid::from_raw(cluster.pid_of(&leader)?);
@@ -225,7 +226,7 @@ fn leader_stop(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
     Ok(())
 }
 
-/// Kill -9 the leader again and again under a stream of writes.
+/// Kills the leader repeatedly with SIGKILL during continuous writes.
 fn leader_kills(cluster: &mut Cluster, kubectl: &Kubectl) -> Result<()> {
     kubectl.ok(&["create", "namespace", "stream"])?;
     let watch = Watch::start(kubectl)?;
@@ -240,7 +241,7 @@ fn leader_kills(cluster: &mut Cluster, kubectl: &Kubectl) -> Result<()> {
         let pid = cluster.pid_of(&leader)?;
         let killed = Instant::now();
         kill(Pid::from_raw(pid), Signal::SIGKILL)?;
-        // A write of our own measures: sent at once, answered when the cluster is writable again.
+        // Measure the outage with a write that is sent immediately and succeeds once the cluster is writable.
         eventually("a write succeeds after the kill", TIMEOUT, || {
             let name = format!("after-{round}");
             let output = kubectl.run(&[
@@ -296,7 +297,7 @@ fn leader_kills(cluster: &mut Cluster, kubectl: &Kubectl) -> Result<()> {
     watch.finish(&acknowledged)
 }
 
-/// Creates ConfigMaps one after the other; answers the names that were acknowledged.
+/// Creates ConfigMaps sequentially until stopped. Returns the names that were acknowledged.
 fn write_until(kubectl: &Kubectl, stop: &AtomicBool) -> Vec<String> {
     let mut acknowledged = Vec::new();
     for number in 0.. {
@@ -319,7 +320,7 @@ fn write_until(kubectl: &Kubectl, stop: &AtomicBool) -> Vec<String> {
     acknowledged
 }
 
-/// The Python client watches through all of it and resumes; no name may come twice or be missing.
+/// A Python client watch that resumes across all failures. It must deliver every name exactly once.
 struct Watch {
     child: std::process::Child,
     seen: Arc<Mutex<Vec<String>>>,
@@ -407,7 +408,7 @@ impl Watch {
     }
 }
 
-/// Kill -9 an agent: its containers serve on; restarted, it adopts them and no count moves.
+/// Kills a node agent with SIGKILL. Its containers keep serving, and the restarted agent adopts them without restarts.
 fn agent_kill(cluster: &mut Cluster, kubectl: &Kubectl) -> Result<()> {
     let before = pods_of(kubectl, "app=hello")?;
     ensure!(before.len() == 2, "expected two sample pods: {before:?}");
@@ -429,7 +430,7 @@ fn agent_kill(cluster: &mut Cluster, kubectl: &Kubectl) -> Result<()> {
         before == after,
         "pods changed across the agent restart: before {before:?}, after {after:?}"
     );
-    // Exec works again, which needs the agent to know its containers.
+    // Reading logs requires the agent to have adopted its containers.
     for pod in after.keys() {
         let logs = kubectl.ok(&["logs", pod, "--tail=1"])?;
         ensure!(!logs.is_empty(), "logs of {pod} are empty");
@@ -437,7 +438,7 @@ fn agent_kill(cluster: &mut Cluster, kubectl: &Kubectl) -> Result<()> {
     Ok(())
 }
 
-/// A whole node goes: every process in its namespace and the namespace.
+/// Simulates the loss of a node by deleting its link and killing every process in its network namespace.
 fn node_loss(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
     let machine = cluster.machine("node-2")?;
     let namespace = machine["namespace"]
@@ -456,7 +457,7 @@ fn node_loss(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
     let link = machine["link"].as_str().context("machine has no link")?;
     trireme_network::topology::delete_link(link)?;
     for pid in String::from_utf8_lossy(&pids.stdout).lines() {
-        // It may have ended since it was listed.
+        // The process may have exited since it was listed.
         let _ = kill(Pid::from_raw(pid.trim().parse()?), Signal::SIGKILL);
     }
     let lost = Instant::now();
@@ -499,7 +500,7 @@ fn ready(pod: &Value) -> bool {
         })
 }
 
-/// By name: uid, container ids and restart counts.
+/// Returns the UID, container IDs and restart counts of each pod, keyed by name.
 fn pods_of(kubectl: &Kubectl, selector: &str) -> Result<BTreeMap<String, String>> {
     let pods = kubectl.json(&["get", "pods", "-l", selector])?;
     pods["items"]
@@ -588,7 +589,7 @@ spec:
     ensure!(files.exists(), "{}", files.display());
     link("down")?;
     std::thread::sleep(PARTITION_DURATION);
-    // It has to go, and has no successor as long as it may still run.
+    // The pod is terminating, but is not replaced while it may still be running.
     let meanwhile = pod()?;
     ensure!(
         meanwhile["metadata"]["uid"] == *uid

@@ -1,5 +1,5 @@
-//! Pods on machines with ufw and with firewalld, as Debian has them: whatever these drop, pods reach each other, their
-//! services and the world, and nobody tells the firewall but the node.
+//! Pod networking on Debian hosts with ufw and firewalld. Pods must reach each other, Services and external hosts, with
+//! the node agent as the only component that adds rules for them.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -23,7 +23,7 @@ for port in 10250/tcp 10250/udp 8472/udp; do firewall-cmd --permanent --add-port
 firewall-cmd --reload
 firewall-cmd --state";
 
-/// The firewalls and what they need, as packages: they are to be on the machines, and not on this one.
+/// Downloads the firewall packages and their dependencies, for installation on the test machines instead of the host.
 fn download_firewalls(directory: &Path) -> Result<Vec<PathBuf>> {
     let archives = format!("Dir::Cache::archives={}", directory.display());
     std::fs::create_dir_all(directory.join("partial"))?;
@@ -121,7 +121,7 @@ spec: {{selector: {{app: {name}}}, ports: [{{port: 80, targetPort: 8080}}]}}
         ))?;
     }
     let fetch = |from: &str, address: &str, port: u16| {
-        // A static wget would ask glibc for names, and crash.
+        // A static wget would crash in glibc's resolver, so resolve the name with `getent`.
         let script = format!(
             "a=$(getent ahostsv4 {address} | head -n 1 | cut -d ' ' -f 1); [ -n \"$a\" ]; \
              printf 'GET / HTTP/1.0\\r\\n\\r\\n' | nc -w 3 $a {port}"
@@ -130,14 +130,14 @@ spec: {{selector: {{app: {name}}}, ports: [{{port: 80, targetPort: 8080}}]}}
     };
     let reach = |from: &str| {
         for (to, _) in MACHINES {
-            // By name and port of a service: DNS and the other machine's pods.
+            // Use the Service name and port, which tests DNS and pods on the other machine.
             let text = fetch(from, &format!("{to}.default.svc.cluster.local"), 80)?;
             ensure!(
                 text.trim().ends_with(to),
                 "unexpected response to {from} from {to}: {text:?}"
             );
         }
-        // What is outside of the cluster.
+        // Test a destination outside the cluster.
         let text = fetch(from, &registry.address.to_string(), 5000)?;
         ensure!(
             text.contains("HTTP/1"),
@@ -152,7 +152,7 @@ spec: {{selector: {{app: {name}}}, ports: [{{port: 80, targetPort: 8080}}]}}
             || reach(name),
         )?;
     }
-    // Rules are forgotten with a restart.
+    // Reloading a firewall discards the agent's rules.
     rack.run(first, "ufw reload")?;
     rack.run(second, "firewall-cmd --complete-reload")?;
     for (name, _) in MACHINES {

@@ -1,4 +1,4 @@
-//! The examples of `examples/`, one in each language, do the same and say the same.
+//! Runs the gRPC example for each language and checks that all print the same output.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -10,7 +10,7 @@ use e2e::kubectl::peers;
 
 const KUBECTL: &str = "1.37";
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
-/// What each of them prints.
+/// Expected output of every example.
 const EXPECTED_OUTPUT: &str = r#"tried: {"sky":"blue"}
 applied: {"sky":"blue"}
 refused: AlreadyExists: configmaps "colours" already exists
@@ -20,7 +20,7 @@ deleted: true
 "#;
 const GENERATED: &str = "--go_opt=Mtrireme/v1/resources.proto=trireme/v1";
 
-/// A cluster, and the file that the examples read.
+/// Starts a cluster and writes the kubeconfig that the examples read.
 fn start_cluster() -> Result<(Cluster, PathBuf)> {
     let cluster = Cluster::up(&["--servers", "1", "--nodes", "0", "--no-sample"])?;
     let view = [

@@ -1,4 +1,4 @@
-//! `trireme image`: the workshop's Dockerfile on a cluster, word for word but for what wants the internet.
+//! `trireme image`: builds and runs the workshop's Dockerfile, unchanged except for steps that need internet access.
 
 use std::io::{BufRead, BufReader};
 use std::path::Path;
@@ -12,9 +12,9 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// A build that finds everything as before takes a fraction of a second; other tests may have left the disk busy.
+/// Limit for a fully cached build. It takes a fraction of a second, but other tests may keep the disk busy.
 const CACHED_BUILD_LIMIT: Duration = Duration::from_secs(2);
-/// `apt-get install curl` fetches something; so does this.
+/// The workshop's Dockerfile, with a `wget` from the test registry in place of `apt-get install curl`.
 const WORKSHOP_DOCKERFILE: &str = "FROM ubuntu:18.04
 
 WORKDIR /app
@@ -43,7 +43,7 @@ impl Fixture {
         Ok(command)
     }
 
-    /// What it prints; an error with all of that where it fails.
+    /// Runs `trireme image` and returns its combined output. On failure, the error contains that output.
     fn image(&self, arguments: &[&str]) -> Result<String> {
         let output = self.command(arguments)?.output()?;
         let text = [&output.stdout[..], &output.stderr[..]].concat();
@@ -64,7 +64,7 @@ impl Fixture {
         Ok(folder.context("path is not valid UTF-8")?.to_owned())
     }
 
-    /// An `ubuntu` of busybox, where the nodes' and our `docker.io` is: built by the product itself.
+    /// Builds a busybox-based `ubuntu` image with `trireme image` and pushes it to the `docker.io` mirror.
     fn push_base(&self) -> Result<()> {
         let folder = self.write(
             "base/Dockerfile",
@@ -78,7 +78,7 @@ impl Fixture {
         Ok(())
     }
 
-    /// What a build may leave: mounts, links, control groups, rules.
+    /// Returns resources that builds left behind: mounts, links, cgroups and nftables tables.
     fn leftovers(&self) -> Result<Vec<String>> {
         let runs = self.cluster.data().join("images/runs");
         let runs = runs.to_str().context("path is not valid UTF-8")?;
@@ -111,7 +111,7 @@ impl Fixture {
         Ok(leftovers)
     }
 
-    /// Sends a signal to a build whose program has begun.
+    /// Starts a build and sends it a signal once its `RUN` step has started.
     fn interrupt(&self, folder: &str, signal: Signal) -> Result<String> {
         let mut build = self
             .command(&["build", "-t", "slow:1", folder])?
@@ -166,7 +166,7 @@ fn image_is_built_pushed_pulled_and_run() -> Result<()> {
 fn check_build_and_run(fixture: &Fixture, kubectl: &Kubectl) -> Result<()> {
     fixture.push_base()?;
     let host = fixture.registry.host();
-    // As Windows saves it.
+    // Use a byte order mark and CRLF line endings, as Windows editors do.
     let dockerfile = format!(
         "\u{feff}{}",
         WORKSHOP_DOCKERFILE
@@ -198,7 +198,7 @@ fn check_build_and_run(fixture: &Fixture, kubectl: &Kubectl) -> Result<()> {
         "{built}"
     );
 
-    // From here to the registry and back, as another machine would have it.
+    // Push, remove and pull the image, as another machine would obtain it.
     fixture.image(&["push", &shared])?;
     fixture.image(&["rm", &shared])?;
     fixture.image(&["pull", &shared])?;
@@ -227,7 +227,7 @@ spec:
             Ok(())
         })?;
     }
-    // As long as a pod runs it, it is not taken away.
+    // An image cannot be removed while a pod uses it.
     let words = ["--restart=Never", "--command", "--", "sleep", "100000"];
     kubectl.ok(&[&["run", "stays", "--image=hello:1"][..], &words].concat())?;
     eventually("the pod is running", TIMEOUT, || {
@@ -250,7 +250,7 @@ fn check_failed_builds(fixture: &Fixture) -> Result<()> {
         ensure!(error.contains(words), "expected {words:?} in: {error}");
     }
 
-    // Ctrl-C in the middle, and a build that is killed.
+    // Interrupt one build with Ctrl-C, and kill another.
     let slow = "FROM ubuntu:18.04\nRUN echo begun; test -e /quick || sleep 1000\n";
     let folder = fixture.write("slow/Dockerfile", slow)?;
     let printed = fixture.interrupt(&folder, Signal::SIGINT)?;

@@ -1,4 +1,4 @@
-//! Ingresses by stock kubectl, on the ports that a Gateway has, too: the workshop's, of 2020, and one of today with TLS.
+//! Ingress through kubectl, sharing ports with a Gateway: the workshop's manifest from 2020 and a current one with TLS.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -9,11 +9,11 @@ use anyhow::{Context, Result, ensure};
 use e2e::{Cluster, Kubectl, eventually, http};
 use serde_json::{Value, json};
 
-/// How long anything may take to come into force.
+/// Timeout for any change to take effect.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const WORKSHOP_INGRESS: &str = include_str!("../../manifests/ingress.yaml");
 const SHOP: &str = "shop.example.com";
-/// On port 80 with the Ingresses.
+/// A Gateway that shares port 80 with the Ingresses.
 const GATEWAY: &str = "
 apiVersion: networking.istio.io/v1
 kind: Gateway
@@ -39,7 +39,7 @@ spec:
       - {path: /posts, pathType: Exact, backend: {service: {name: blog-service, port: {number: 3000}}}}
       - {path: /nowhere, pathType: Prefix, backend: {service: {name: nowhere, port: {number: 80}}}}";
 
-/// A pod that greets with its name, and its Service.
+/// Returns a pod that responds with its name, and its Service.
 fn backend(name: &str, port: u16) -> Value {
     let labels = json!({"app": name});
     let pod = json!({
@@ -57,7 +57,8 @@ fn backend(name: &str, port: u16) -> Value {
     json!({"apiVersion": "v1", "kind": "List", "items": [pod, service]})
 }
 
-/// Puts a new certificate for the shop into its Secret; answers the file that it is trusted by.
+/// Stores a new certificate for the shop in its Secret. Returns the path of a file with that certificate, for clients
+/// to trust.
 fn install_certificate(kubectl: &Kubectl, scratch: &Path, name: &str) -> Result<PathBuf> {
     let generated = rcgen::generate_simple_self_signed([SHOP.to_owned()])?;
     let secret = json!({
@@ -70,7 +71,7 @@ fn install_certificate(kubectl: &Kubectl, scratch: &Path, name: &str) -> Result<
     Ok(file)
 }
 
-/// What the shop answers to a client that trusts one certificate alone.
+/// Sends an HTTPS request to the shop, trusting only one certificate, and returns the body.
 fn https_get(gateway: IpAddr, path: &str, trusted: &Path) -> Result<String> {
     let output = Command::new("curl")
         .args(["--silent", "--show-error", "--max-time", "10", "--resolve"])
@@ -111,7 +112,7 @@ fn ingresses_and_gateways_share_their_ports() -> Result<()> {
 
     old.apply(WORKSHOP_INGRESS)?;
     expect_response("blog.example.com", "/", 200, "version blog-service")?;
-    // hello does as its path says, unless it is rewritten.
+    // The backend returns the status code in its path, unless the path is rewritten.
     expect_response("blog.example.com", "/status/418", 418, "")?;
     expect_response(
         "blog.example.com",
@@ -181,7 +182,7 @@ fn ingresses_and_gateways_share_their_ports() -> Result<()> {
     cluster.down()
 }
 
-/// Waits until a host and path respond with a status and a word.
+/// Waits until a host and path respond with a status code and a body substring.
 type ExpectResponse<'a> = &'a dyn Fn(&str, &str, u16, &str) -> Result<()>;
 
 fn run(kubectl: &Kubectl, arguments: &str) -> Result<String> {
@@ -224,13 +225,14 @@ fn check_removed_controller_ingress_is_not_served(
     )?;
     expect_response(SHOP, "/api/admin", 403, "")?;
     expect_response(SHOP, "/api/posts", 200, "version blog-api")?;
-    // The default backend, as for any unknown host.
+    // The request goes to the default backend, as for any unknown host.
     expect_response("orphan.test", "/", 200, "version rest")?;
     wait_for_event(kubectl, "default", "orphan", "IngressClassRemoved")?;
     wait_for_event(kubectl, "default", "protected", "UnsupportedAccessControl")
 }
 
-/// The intruder has no such Service, so its paths respond 503.
+/// Checks host ownership between namespaces. The other namespace has no matching Service, so any path that it wins
+/// responds with 503.
 fn another_namespace_cannot_take_a_host(
     kubectl: &Kubectl,
     expect_response: ExpectResponse<'_>,
@@ -270,14 +272,15 @@ fn another_namespace_cannot_take_a_host(
     expect_response("bank.test", "/login", 503, "")
 }
 
-/// A protobuf field with bytes, shorter than 16 KiB.
+/// Encodes a length-delimited protobuf field shorter than 16 KiB.
 fn field(number: u8, content: impl AsRef<[u8]>) -> Vec<u8> {
     let content = content.as_ref();
     let length = [content.len() as u8 | 0x80, (content.len() >> 7) as u8];
     [&[number << 3 | 2], &length[..], content].concat()
 }
 
-/// A service account without a pod claims the labels that a Gateway selects, in both xDS protocols.
+/// Checks that xDS sends a TLS key only with RBAC permission. A service account without a pod claims the labels that a
+/// Gateway selects, over both xDS protocols.
 fn xds_sends_a_key_only_with_permission(kubectl: &Kubectl, scratch: &Path) -> Result<()> {
     let gateway = json!({"apiVersion": "networking.istio.io/v1", "kind": "Gateway", "metadata": {"name": "external"},
         "spec": {"selector": {"app": "external"}, "servers": [{"hosts": [SHOP],

@@ -1,4 +1,4 @@
-//! Clusters whose first family is IPv6: one on machines that have no IPv4 at all, and one with both.
+//! IPv6-only and dual-stack clusters, with each IP family as the primary.
 
 use std::io::{BufRead, BufReader};
 use std::net::{IpAddr, SocketAddr};
@@ -18,7 +18,7 @@ const NODES: [&str; 2] = ["node-1", "node-2"];
 const HOST_PORT: u16 = 8088;
 const GREETING: &str = "hello from";
 
-/// Two nodes, whose DNS asks nobody about other names.
+/// Starts a two-node cluster with no upstream DNS resolver.
 fn up(servers: &str, pods: &str, services: &str) -> Result<Cluster> {
     let size = ["--servers", servers, "--nodes", "2", "--no-sample"];
     let cidrs = [
@@ -64,7 +64,7 @@ fn dual_stack_with_ipv6_primary() -> Result<()> {
 #[ignore = "starts a third cluster, for sidecars in dual-stack with IPv4 primary"]
 fn dual_stack_with_ipv4_primary() -> Result<()> {
     let cluster = up("1", "10.42.0.0/16,fd42::/56", "10.43.0.0/16,fd43::/112")?;
-    // Its machines have IPv4 alone.
+    // The machines of this cluster have only IPv4 addresses.
     check_dual_stack(&cluster, ["10.42.", "fd42:"], ["10.43.", "fd43:"], 1)?;
     cluster.down()
 }
@@ -87,7 +87,7 @@ fn check_dual_stack(
     all().with_context(|| cluster.logs())
 }
 
-/// Again, where the leader changes under it.
+/// Applies an object, retrying across leader changes.
 fn apply(kubectl: &Kubectl, object: &Value) -> Result<()> {
     eventually("the object is applied", TIMEOUT, || {
         kubectl.apply(&object.to_string())
@@ -107,7 +107,7 @@ fn ready(kubectl: &Kubectl) -> Result<()> {
     Ok(())
 }
 
-/// A pod that greets, calls others when it is asked to, and has the machine's busybox.
+/// Returns a pod that serves a greeting, calls other pods on request, and mounts the host's busybox.
 fn pod(name: &str, node: &str, sidecar: bool) -> Value {
     let labels = json!({"app": name, "sidecar.istio.io/inject": sidecar.to_string()});
     json!({
@@ -127,7 +127,7 @@ fn pod(name: &str, node: &str, sidecar: bool) -> Value {
     })
 }
 
-/// One port whose requests proxies look at, and one that they pass on.
+/// Returns a Service with one HTTP port and one opaque TCP port.
 fn service(name: &str) -> Value {
     json!({
         "apiVersion": "v1", "kind": "Service", "metadata": {"name": name},
@@ -154,7 +154,7 @@ fn workloads(kubectl: &Kubectl) -> Result<()> {
     let mut host = pod("host", NODES[1], false);
     host["spec"]["hostNetwork"] = true.into();
     host["spec"]["dnsPolicy"] = "ClusterFirstWithHostNet".into();
-    // From the start: who is ready has been probed past his proxy.
+    // Use STRICT from the start, so that readiness proves that probes get past the sidecar.
     let strict = authentication("STRICT");
     let items = [
         strict,
@@ -173,7 +173,7 @@ fn workloads(kubectl: &Kubectl) -> Result<()> {
     ready(kubectl)
 }
 
-/// The addresses that a path of kubectl's names.
+/// Returns the IP addresses at a JSONPath of an object.
 fn addresses_at(kubectl: &Kubectl, object: &[&str], path: &str) -> Result<Vec<IpAddr>> {
     let path = format!("jsonpath={{{path}}}");
     let text = kubectl.ok(&[&["get"], object, &["-o", &path]].concat())?;
@@ -192,7 +192,8 @@ fn busybox(kubectl: &Kubectl, pod: &str, args: &[&str]) -> Result<String> {
     kubectl.ok(&[&["exec", pod, "--", "/busybox"], args].concat())
 }
 
-/// What a pod is told when it calls `HOST[:PORT][/PATH]`; its proxy, if it has one, is not in the way of the question.
+/// Makes a pod call `HOST[:PORT][/PATH]` and returns the response. The triggering request uses loopback and so bypasses
+/// any sidecar.
 fn call(kubectl: &Kubectl, from: &str, target: &str, seconds: &str) -> Result<String> {
     let url = format!("http://127.0.0.1:8080/call/{target}");
     let script = format!("/busybox timeout {seconds} /busybox wget -q -O - '{url}'");
@@ -223,7 +224,7 @@ fn expect_blocked(kubectl: &Kubectl, from: &str, target: &str) -> Result<()> {
     Ok(())
 }
 
-/// The same from this machine.
+/// Waits until a request from the host gets a greeting from `who`.
 fn expect_greeting(address: SocketAddr, host: &str, who: &str) -> Result<()> {
     eventually(&format!("{who} responds at {address}"), TIMEOUT, || {
         let response = http::get(address, host, "/", &[])?;
@@ -253,7 +254,7 @@ fn machines(cluster: &Cluster) -> Result<()> {
         let only_loopback = printed.lines().count() == 1 && printed.contains("127.0.0.1/8");
         ensure!(only_loopback, "{name} has IPv4 addresses: {printed}");
     }
-    // A server that has joined, by its own kubeconfig and certificate.
+    // Connect to a joined server directly, with its own kubeconfig and certificate.
     let kubeconfig = cluster.data().join("server-2/kubeconfig");
     ensure!(std::fs::read_to_string(&kubeconfig)?.contains("https://[fd89:"));
     let direct = Kubectl::new(KUBECTL, &kubeconfig, cluster.scratch())?;
@@ -273,7 +274,7 @@ fn machines(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Of each family, in the cluster's order, and of no other.
+/// Checks that pods and Services have exactly one address per IP family, in the cluster's order.
 fn addresses(kubectl: &Kubectl, pods: &[&str], services: &[&str]) -> Result<()> {
     let begin = |found: &[IpAddr], with: &[&str]| {
         let mut pairs = found.iter().zip(with);
@@ -299,7 +300,7 @@ fn addresses(kubectl: &Kubectl, pods: &[&str], services: &[&str]) -> Result<()> 
 }
 
 fn services(kubectl: &Kubectl) -> Result<()> {
-    // From the other node, and from the node's own network.
+    // Call from a pod on the other node and from a host-network pod.
     for from in ["client", "host"] {
         expect_response(kubectl, from, "web", GREETING)?;
         for address in service_ips(kubectl, "web")? {
@@ -321,18 +322,18 @@ fn services(kubectl: &Kubectl) -> Result<()> {
     Ok(())
 }
 
-/// Ends with the test.
+/// A child process that is killed when dropped.
 struct Running(Child);
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // The process may have exited already.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-/// What servers ask nodes for.
+/// Checks requests from servers to nodes: logs, proxying, metrics and port forwarding.
 fn streams(kubectl: &Kubectl) -> Result<()> {
     ensure!(kubectl.ok(&["logs", "web"])?.contains("listens on port"));
     for (path, word) in [
@@ -362,7 +363,8 @@ fn streams(kubectl: &Kubectl) -> Result<()> {
     expect_greeting(address.parse()?, "web", "web")
 }
 
-/// To a pod without a sidecar, and by mutual TLS to one with it. Gateways hear of them through the API's Service.
+/// Checks Ingress to a pod without a sidecar, and over mTLS to one with a sidecar. The gateways reach xDS through the
+/// `kubernetes` Service.
 fn ingress(kubectl: &Kubectl, families: usize) -> Result<()> {
     let rules = ["web", "inner"].map(|name| {
         let backend = json!({"service": {"name": name, "port": {"number": 80}}});
@@ -394,7 +396,7 @@ fn ingress(kubectl: &Kubectl, families: usize) -> Result<()> {
 fn mesh(kubectl: &Kubectl) -> Result<()> {
     let identity = "spiffe://cluster.local/ns/default/sa/default";
     expect_response(kubectl, "member", "inner/headers", identity)?;
-    // Through its Service a pod meets its own proxy as others do.
+    // A pod that calls itself through its Service passes its own sidecar like any other client.
     expect_response(kubectl, "inner", "inner/headers", identity)?;
     expect_response(kubectl, "member", "web", GREETING)?;
     for address in service_ips(kubectl, "inner")? {
@@ -411,7 +413,7 @@ fn mesh(kubectl: &Kubectl) -> Result<()> {
     for address in &own {
         expect_blocked(kubectl, "client", &at(*address, 8080))?;
     }
-    // It was the proxy that kept him out, which is in the way at every address.
+    // Switching to PERMISSIVE shows that the sidecar blocked the client, and that it intercepts every address.
     apply(kubectl, &authentication("PERMISSIVE"))?;
     for address in own {
         expect_response(
@@ -438,7 +440,7 @@ fn policies(kubectl: &Kubectl) -> Result<()> {
     Ok(())
 }
 
-/// What cannot work without IPv4, or with it from now on.
+/// Checks that an IPv4 Service, and a later change of the cluster to IPv4, are rejected.
 fn check_ipv4_is_rejected(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
     let error = kubectl.fails(&[
         "create",
@@ -449,7 +451,7 @@ fn check_ipv4_is_rejected(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
         "--clusterip=10.43.0.9",
     ])?;
     ensure!(error.contains("IPv4 is not configured"), "{error}");
-    // A copy of what a server knows of itself: it ends before it needs more.
+    // A copy of `server.json` is enough, because the server exits before it needs anything else.
     let data = cluster.scratch().join("changed");
     std::fs::create_dir(&data)?;
     std::fs::copy(
@@ -477,7 +479,7 @@ fn check_ipv4_is_rejected(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
     Ok(())
 }
 
-/// A node that starts again finds its pods, and gives their addresses to no other.
+/// Checks that a restarted node adopts its pods and does not reassign their addresses.
 fn restart(cluster: &mut Cluster, kubectl: &Kubectl) -> Result<()> {
     let before = pod_ips(kubectl, "web")?;
     let node = Pid::from_raw(cluster.pid_of(NODES[0])?);

@@ -1,4 +1,4 @@
-//! The short selection that every run of the tests makes: `cargo run -p jepsen -- all` has the rest.
+//! A short Jepsen run that is part of every test run. `cargo run -p jepsen -- all` runs all faults.
 
 use anyhow::{Context, Result, bail};
 use jepsen::cluster::Machines;
@@ -7,9 +7,9 @@ use jepsen::round::{self, Interrupted};
 use jepsen::workload::{self, Verdict};
 
 const FAULTS: [&str; 3] = ["kill-leader", "isolate", "pause-leader"];
-/// Decides who is isolated, and what clients do.
+/// Seed for the choice of isolated server and for client operations.
 const SEED: u64 = 1;
-/// Of each server: what fails is said once, not with every heartbeat that it misses.
+/// Log size limit per server. A failure must be logged once, not for every missed heartbeat.
 const MAX_LOG_BYTES: u64 = 32 << 10;
 
 #[test]

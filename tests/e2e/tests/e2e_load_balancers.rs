@@ -1,5 +1,5 @@
-//! Services of type LoadBalancer with addresses of their own, by MetalLB's objects: while port 80 of the nodes is in use, when
-//! the machine that answers for an address is lost, and when the address is another machine's.
+//! LoadBalancer Services with addresses from a MetalLB pool: while node port 80 is in use, when the announcing node
+//! fails, and when another host already has the address.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
@@ -13,13 +13,13 @@ use serde_json::Value;
 use trireme_network::arp::{ArpSocket, MacAddress, Operation, Packet};
 use trireme_network::{run_in, segment, topology};
 
-/// How long anything may take to come into force.
+/// Timeout for any change to take effect.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// An address moves within this. It takes less than a second, as the node's own tests see; here other clusters run, too.
+/// Failover deadline. The node's own tests measure less than a second, but other clusters share the host here.
 const FAILOVER_DEADLINE: Duration = Duration::from_secs(3);
-/// A new connection is tried again after this.
+/// Timeout of one connection attempt.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(100);
-/// What MetalLB wants beside the pool.
+/// The L2Advertisement that MetalLB requires in addition to the pool.
 const ADVERTISEMENT: &str = "---
 apiVersion: metallb.io/v1beta1
 kind: L2Advertisement
@@ -27,7 +27,7 @@ metadata: {name: lan, namespace: metallb-system}
 spec: {ipAddressPools: [lan]}
 ";
 
-/// The manual's pool, with other addresses.
+/// Returns the manual's example pool with a different address range.
 fn pool(first: Ipv4Addr, last: Ipv4Addr) -> Result<String> {
     let page = include_str!("../../../docs/networking/load-balancers.md");
     let example = page
@@ -75,7 +75,7 @@ spec:
     )
 }
 
-/// The address that the Service says, as soon as it has one.
+/// Waits for the Service's load balancer address and returns it.
 fn address(kubectl: &Kubectl, name: &str) -> Result<Ipv4Addr> {
     let check = || -> Result<Ipv4Addr> {
         let service = kubectl.json(&["get", "service", name])?;
@@ -88,7 +88,7 @@ fn address(kubectl: &Kubectl, name: &str) -> Result<Ipv4Addr> {
     Ok(eventually(&format!("{name} has an address"), TIMEOUT, check)?.0)
 }
 
-/// What the Service's events say for a reason, the newest last.
+/// Waits for an event with `reason` on the Service, and returns the newest such message.
 fn event_message(kubectl: &Kubectl, name: &str, reason: &str) -> Result<String> {
     let selector = format!("involvedObject.name={name},reason={reason}");
     let check = || -> Result<String> {
@@ -105,7 +105,7 @@ fn event_message(kubectl: &Kubectl, name: &str, reason: &str) -> Result<String> 
     Ok(eventually(&format!("{name} has a {reason} event"), TIMEOUT, check)?.0)
 }
 
-/// Which machines answer for an address on the cluster's bridge, as this machine hears them.
+/// Returns the MAC addresses that reply to an ARP probe for `address` on the cluster's bridge.
 fn owners(address: Ipv4Addr) -> Result<BTreeSet<MacAddress>> {
     let link = segment::links_to([address])?;
     let socket = ArpSocket::open(
@@ -135,7 +135,7 @@ fn text(machine: &Value, field: &str) -> Result<String> {
         .to_owned())
 }
 
-/// Pulls a machine's cable, or puts it in again.
+/// Sets a machine's network link up or down.
 fn set_link(cluster: &Cluster, machine: &str, state: &str) -> Result<()> {
     let link = text(&cluster.machine(machine)?, "link")?;
     let status = Command::new("ip")
@@ -159,7 +159,7 @@ fn all(cluster: &Cluster) -> Result<()> {
     let [a, b, c, _] = gateway.octets();
     let of = |last: u8| Ipv4Addr::new(a, b, c, last);
 
-    // Port 80 of the nodes is the ingress gateway's.
+    // The ingress gateway occupies port 80 on the nodes.
     kubectl.apply(&service("web", ""))?;
     let error = event_message(&kubectl, "web", "SyncLoadBalancerFailed")?;
     ensure!(error.contains("port 80/TCP"), "{error}");
@@ -167,7 +167,7 @@ fn all(cluster: &Cluster) -> Result<()> {
     let web = address(&kubectl, "web")?;
     ensure!(web == of(200), "{web}");
 
-    // Its pod runs on the node that does not answer for it.
+    // Run the pod on the node that does not announce the address.
     let announced = event_message(&kubectl, "web", "nodeAssigned")?;
     let nodes = ["node-1", "node-2"];
     let first = nodes.into_iter().find(|node| announced.ends_with(*node));
@@ -193,7 +193,8 @@ fn all(cluster: &Cluster) -> Result<()> {
     check_local_policy_and_address_conflict(cluster, &kubectl, second, &of)
 }
 
-/// A range that is added while the cluster runs has addresses that are served, and shown as long as a Service has them.
+/// Checks that addresses from a ServiceCIDR added at runtime are served, and have IPAddress objects while a Service
+/// uses them.
 fn check_added_service_cidr(cluster: &Cluster, kubectl: &Kubectl, node: &str) -> Result<()> {
     kubectl.apply(
         "
@@ -209,7 +210,8 @@ spec: {type: NodePort, clusterIP: 10.44.0.7, selector: {app: web}, ports: [{port
 ",
     )?;
     let machine = cluster.machine(node)?;
-    // The node's port comes into force with the address, which would lead out of the cluster before.
+    // The node port is programmed together with the cluster IP. Wait for it, because until then the cluster IP would be
+    // routed out of the cluster.
     let port = SocketAddr::new(text(&machine, "address")?.parse()?, 30007);
     eventually("the node port serves traffic", TIMEOUT, || {
         http::get(port, "web", "/", &[])
@@ -237,7 +239,7 @@ spec: {type: NodePort, clusterIP: 10.44.0.7, selector: {app: web}, ports: [{port
     Ok(())
 }
 
-/// A port of the node leads to its pod from the node's own loopback address, too.
+/// Checks that a host port is reachable on the node's loopback address.
 fn check_loopback_host_port(cluster: &Cluster, node: &str) -> Result<()> {
     let namespace = PathBuf::from(text(&cluster.machine(node)?, "namespace")?);
     let own = SocketAddr::from((Ipv4Addr::LOCALHOST, 8099));
@@ -260,7 +262,7 @@ fn failover(cluster: &Cluster, first: &str, port: SocketAddr, web: Ipv4Addr) -> 
     let took = lost.elapsed();
     println!("address failover took {took:?}");
     ensure!(took < FAILOVER_DEADLINE, "{took:?}");
-    // Now both answer for it, and soon the first one alone.
+    // Both nodes announce the address briefly, and then only the first one.
     set_link(cluster, first, "up")?;
     eventually("only the first node announces the address", TIMEOUT, || {
         let now = owners(web)?;
@@ -273,8 +275,8 @@ fn failover(cluster: &Cluster, first: &str, port: SocketAddr, web: Ipv4Addr) -> 
     Ok(())
 }
 
-/// Where connections may not leave the node, the node with the pod answers. And nobody does where a machine that is none
-/// of the cluster has the address.
+/// Checks that with `externalTrafficPolicy: Local` the pod's node announces the address, and that no node announces an
+/// address that a foreign host already uses.
 fn check_local_policy_and_address_conflict(
     cluster: &Cluster,
     kubectl: &Kubectl,

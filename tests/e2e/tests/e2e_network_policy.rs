@@ -1,4 +1,4 @@
-//! Network policies as people write them: who reaches whom, on one node and across two, by stock kubectl.
+//! NetworkPolicy: reachability between pods on the same node and across nodes, through kubectl.
 
 use std::collections::BTreeSet;
 use std::thread;
@@ -9,10 +9,10 @@ use e2e::{Cluster, Kubectl, Registry, eventually};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const KUBECTL: &str = "1.37";
-/// The port of `web` that has a name, and the one that has none.
+/// The named port and the unnamed port of `web`.
 const PORTS: [u16; 2] = [8080, 9090];
 
-/// Those that call: where they are, and their namespace.
+/// The client pods and their namespaces.
 const CALLERS: [(&str, &str); 3] = [
     ("client", "default"),
     ("near", "default"),
@@ -103,7 +103,7 @@ spec: {spec}
     policy("nobody", "{podSelector: {}, policyTypes: [Ingress]}")?;
     reach("with default deny", &[])?;
 
-    // By labels at a port with a name; by namespace at all; from the other node, both.
+    // Allow a pod selector on a named port, and a namespace selector on all ports. Both clients run on the other node.
     policy(
         "clients",
         "{podSelector: {matchLabels: {app: web}}, ingress: [
@@ -123,7 +123,7 @@ spec: {spec}
     )?;
     reach("with an ipBlock", &[("client", 9090), ("guest", 9090)])?;
 
-    // What goes out: names are looked up, and nothing else.
+    // Egress: allow only DNS.
     kubectl.ok(&["delete", "networkpolicy", "--all"])?;
     policy(
         "names-only",
@@ -139,7 +139,7 @@ spec: {spec}
     let lookup = ["getent", "ahostsv4", "kubernetes.default.svc.cluster.local"];
     kubectl.ok(&[&["exec", "client", "--"][..], &lookup].concat())?;
 
-    // A pod's first packet meets the rules, too.
+    // Policies must apply to a new pod's first packet.
     let eager =
         format!("echo GET / | nc -w 1 {web} 8080 > /tmp/answer; echo yes > /tmp/called; {idle}");
     kubectl.apply(&pod("eager", "default", second, &eager))?;
@@ -156,7 +156,7 @@ spec: {spec}
     reach("without policies again", &all_pairs)
 }
 
-/// Waits until those, and nobody else, get an answer from `web`.
+/// Waits until exactly the given clients and ports get a response from `web`.
 fn reach(kubectl: &Kubectl, web: &str, what: &str, expected: &[(&str, u16)]) -> Result<()> {
     let expected: BTreeSet<(&str, u16)> = expected.iter().copied().collect();
     let ports = PORTS.map(|port| port.to_string()).join(" ");

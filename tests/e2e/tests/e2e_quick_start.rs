@@ -1,4 +1,4 @@
-//! The first tour, with two stock kubectls seventeen releases apart, on one cluster.
+//! The quick start, run on one cluster with two kubectl versions that are seventeen releases apart.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::process::Stdio;
@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use e2e::kubectl::VERSIONS;
 use e2e::{Cluster, Kubectl, eventually};
 
-/// A rollout of a handful of small pods on a loaded machine.
+/// Timeout for a rollout of a few small pods on a loaded host.
 const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(90);
 
 #[test]
@@ -40,7 +40,7 @@ fn run_quick_start(kubectl: &Kubectl, namespace: &str) -> Result<()> {
         all.extend(arguments);
         kubectl.ok(&all)
     };
-    // Every namespace gets its account before pods are admitted into it.
+    // Pods are admitted to a namespace only after its default ServiceAccount exists.
     eventually("the default ServiceAccount exists", ROLLOUT_TIMEOUT, || {
         n(&["get", "serviceaccount", "default"])
     })?;
@@ -66,7 +66,7 @@ fn run_quick_start(kubectl: &Kubectl, namespace: &str) -> Result<()> {
         "expected pods on both nodes: {pods}"
     );
 
-    // A rolling update, and back.
+    // Perform a rolling update and roll it back.
     n(&["set", "env", "deployment/web", "VERSION=v2"])?;
     wait_for_rollout(kubectl, namespace, "web")?;
     wait_for_version(kubectl, namespace, "v2")?;
@@ -143,7 +143,7 @@ fn first_pod(kubectl: &Kubectl, namespace: &str) -> Result<String> {
         .context("every pod is terminating")
 }
 
-/// The service comes to answer with this version; pods that end may still answer for a moment.
+/// Waits until the Service responds with this version. Terminating pods may still respond briefly.
 fn wait_for_version(kubectl: &Kubectl, namespace: &str, version: &str) -> Result<()> {
     eventually(
         &format!("the Service responds with {version}"),
@@ -160,7 +160,8 @@ fn wait_for_version(kubectl: &Kubectl, namespace: &str, version: &str) -> Result
     Ok(())
 }
 
-/// kubectl picks the service's pod: one without a probe is ready before it listens, one that ends no longer does.
+/// Checks port forwarding to a Service, with retries. kubectl may pick a pod that is not listening yet (it has no
+/// readiness probe) or is terminating.
 fn port_forward(kubectl: &Kubectl, namespace: &str) -> Result<()> {
     let (text, _) = eventually("port-forward to the Service works", ROLLOUT_TIMEOUT, || {
         get_via_port_forward(kubectl, namespace, "service/web", ":80", "/")
@@ -172,12 +173,12 @@ fn port_forward(kubectl: &Kubectl, namespace: &str) -> Result<()> {
     Ok(())
 }
 
-/// The API's own way to what pods, services and nodes serve.
+/// Checks the `proxy` subresource of pods, Services and nodes.
 fn check_proxy_subresource(kubectl: &Kubectl, namespace: &str, pod: &str) -> Result<()> {
     let raw = |path: String| kubectl.ok(&["get", "--raw", &path]);
     for target in ["services/web:80".to_owned(), format!("pods/{pod}:8080")] {
         let path = format!("/api/v1/namespaces/{namespace}/{target}/proxy/marker");
-        // `--raw` asks for JSON, and so does who passes it on.
+        // `--raw` requests JSON, and the API server forwards that `Accept` header.
         let response: serde_json::Value = serde_json::from_str(&raw(path)?)?;
         let by = response["pod"].as_str().unwrap_or_default();
         ensure!(by.starts_with("web-"), "{target}: {response}");
@@ -204,7 +205,7 @@ fn check_proxy_subresource(kubectl: &Kubectl, namespace: &str, pod: &str) -> Res
     Ok(())
 }
 
-/// One request through `kubectl port-forward` on a port of its choice.
+/// Sends one request through `kubectl port-forward`, on a local port that kubectl chooses.
 fn get_via_port_forward(
     kubectl: &Kubectl,
     namespace: &str,
@@ -219,7 +220,7 @@ fn get_via_port_forward(
         .stderr(Stdio::piped())
         .spawn()?;
     let result = (|| {
-        // Held to the end: kubectl goes on writing, and a closed pipe would end it.
+        // Keep the pipe open to the end, because kubectl keeps writing and would exit if it were closed.
         let mut printed = BufReader::new(child.stdout.take().context("piped")?);
         let mut line = String::new();
         printed.read_line(&mut line)?;
@@ -246,7 +247,7 @@ fn get_via_port_forward(
     result.with_context(|| String::from_utf8_lossy(&output.stderr).into_owned())
 }
 
-/// `logs -f` shows what is written after it began.
+/// Checks that `logs -f` streams lines written after it started.
 fn logs_follow(kubectl: &Kubectl, namespace: &str, pod: &str) -> Result<()> {
     let mut child = kubectl
         .command(&["-n", namespace, "logs", "-f", pod])
@@ -290,7 +291,8 @@ fn logs_follow(kubectl: &Kubectl, namespace: &str, pod: &str) -> Result<()> {
     Ok(())
 }
 
-/// A directory with a ConfigMap, a Secret, a Deployment and a Service; applied again it is unchanged.
+/// Applies a directory with a ConfigMap, a Secret, a Deployment and a Service, and checks that a second apply changes
+/// nothing.
 fn apply_directory(kubectl: &Kubectl, namespace: &str) -> Result<()> {
     let folder = tempfile::tempdir()?;
     let files = [
@@ -314,7 +316,7 @@ fn apply_directory(kubectl: &Kubectl, namespace: &str) -> Result<()> {
         again.matches(" unchanged").count() == 4,
         "expected four unchanged objects: {again}"
     );
-    // A typo is refused with its path.
+    // A misspelt field is rejected with its path.
     let typo = DEPLOYMENT.replace("replicas:", "replcias:");
     let wrong = folder.path().join("typo.yaml");
     std::fs::write(&wrong, typo)?;

@@ -1,4 +1,4 @@
-//! What is left after the worst: a backup, and one server of three. And what their files show of Secrets: nothing.
+//! Disaster recovery from a backup and from one surviving server of three, and encryption at rest for Secrets.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -12,14 +12,14 @@ use e2e::{Cluster, Kubectl, eventually};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
-/// A server that comes back, on a loaded machine.
+/// Timeout for a server to come back on a loaded host.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn run(arguments: &[&str]) -> Result<std::process::Output> {
     Ok(Command::new(trireme()?).args(arguments).output()?)
 }
 
-/// What it printed.
+/// Runs `trireme`, expects success, and returns its stdout.
 fn run_ok(arguments: &[&str]) -> Result<String> {
     let output = run(arguments)?;
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
@@ -27,7 +27,7 @@ fn run_ok(arguments: &[&str]) -> Result<String> {
     Ok(String::from_utf8(output.stdout)?)
 }
 
-/// Why it did not.
+/// Runs `trireme`, expects failure, and returns its stderr.
 fn run_expecting_failure(arguments: &[&str]) -> Result<String> {
     let output = run(arguments)?;
     ensure!(
@@ -48,7 +48,7 @@ fn wait_for_config_map(kubectl: &Kubectl, name: &str) -> Result<()> {
     Ok(())
 }
 
-/// What the servers have written by themselves.
+/// Returns the scheduled backups that the servers have written.
 fn scheduled_backups(directory: &Path) -> Result<Vec<PathBuf>> {
     let entries = std::fs::read_dir(directory)?;
     let paths = entries.map(|entry| Ok(entry?.path()));
@@ -57,7 +57,7 @@ fn scheduled_backups(directory: &Path) -> Result<Vec<PathBuf>> {
     Ok(paths.into_iter().filter(whole).collect())
 }
 
-/// A server gets another address, and its old one again: it stays the member that it was.
+/// Moves a server to another address and back, and checks that it remains the same member.
 fn check_address_change(cluster: &Cluster, name: &str) -> Result<()> {
     let machine = cluster.machine(name)?;
     let old = machine["address"]
@@ -129,7 +129,7 @@ fn recovers_from_lost_quorum_and_from_backup() -> Result<()> {
     let kubectl = cluster.kubectl("1.37")?;
     kubectl.ok(&["create", "configmap", "kept"])?;
 
-    // A backup by hand, and those that the servers make.
+    // Test a manual backup and the scheduled backups.
     let file = cluster.scratch().join("by-hand.backup");
     let by_hand = text(&file)?;
     let data_flag = ["--data", text(&data)?];
@@ -154,7 +154,7 @@ fn recovers_from_lost_quorum_and_from_backup() -> Result<()> {
 
     check_address_change(&cluster, "server-3")?;
 
-    // Two of three are lost for good.
+    // Lose two of the three servers permanently.
     kubectl.ok(&["create", "configmap", "later"])?;
     for lost in ["server-1", "server-3"] {
         cluster.stop_machine(lost, Signal::SIGKILL)?;
@@ -172,7 +172,7 @@ fn recovers_from_lost_quorum_and_from_backup() -> Result<()> {
     run_ok(&["recover", "--data", survivor, "--others-are-lost"])?;
     cluster.start_machine("server-2", &trireme()?, &args)?;
     wait_for_config_map(&kubectl, "later")?;
-    // The others enter again, the first, too, which would have begun a cluster of its own.
+    // The others rejoin, including the first server, which must not bootstrap a new cluster.
     cluster.start(&size)?;
     wait_for_config_map(&kubectl, "kept")?;
     let servers = cluster.status()?["servers"].clone();
@@ -180,7 +180,7 @@ fn recovers_from_lost_quorum_and_from_backup() -> Result<()> {
     let healthy = healthy.iter().filter(|server| server["healthy"] == true);
     ensure!(healthy.count() == 3, "{servers}");
 
-    // All of them are, and the backup is what there is.
+    // Lose all servers and restore from the backup.
     cluster.stop_all()?;
     let restored = cluster.scratch().join("restored");
     let restored = text(&restored)?;
@@ -204,7 +204,7 @@ fn recovers_from_lost_quorum_and_from_backup() -> Result<()> {
     let unknown = kubectl.fails(&["get", "configmap", "later"])?;
     ensure!(unknown.contains("not found"), "{unknown}");
     kubectl.ok(&["create", "configmap", "after"])?;
-    // Others join it by its own token, not by that of the cluster that the state is from.
+    // New servers join with the restored cluster's token, not that of the original cluster.
     let (token, _) = eventually("the new join token is stored", TIMEOUT, || {
         let secrets = kubectl.ok(&["get", "secrets", "-n", "kube-system", "-o", "name"])?;
         ensure!(secrets.matches("join-token").count() == 2, "{secrets}");
@@ -235,9 +235,9 @@ fn recovers_from_lost_quorum_and_from_backup() -> Result<()> {
     cluster.down()
 }
 
-/// Whether a file below shows the text.
+/// Returns true if any file under `folder` contains `text`.
 fn any_file_contains(folder: &Path, text: &str) -> Result<bool> {
-    // Servers put old copies away meanwhile.
+    // Servers may remove old directories during the scan.
     let Ok(entries) = std::fs::read_dir(folder) else {
         return Ok(false);
     };
@@ -255,10 +255,10 @@ fn any_file_contains(folder: &Path, text: &str) -> Result<bool> {
     Ok(false)
 }
 
-/// Whether a part of the text is there. Not all of it: files are compressed, which breaks it wherever four of its bytes happen
-/// to stand earlier in their block.
+/// Returns true if `bytes` contains part of `text`. Compression breaks up the text wherever four of its bytes occur
+/// earlier in the block, so a full match cannot be required.
 fn has_text(bytes: &[u8], text: &str) -> bool {
-    /// Too long to be anywhere by chance.
+    /// Long enough not to match by chance.
     const PART_BYTES: usize = 12;
     let (parts, _) = text.as_bytes().as_chunks::<PART_BYTES>();
     parts
@@ -266,7 +266,7 @@ fn has_text(bytes: &[u8], text: &str) -> bool {
         .any(|part| bytes.array_windows().any(|window| window == part))
 }
 
-/// What a backup holds behind its two lines.
+/// Returns the decompressed body of a backup, which follows its two header lines.
 fn unpacked(backup: &Path) -> Result<Vec<u8>> {
     let bytes = std::fs::read(backup)?;
     let mut ends = bytes.iter().enumerate().filter(|(_, byte)| **byte == b'\n');
@@ -277,7 +277,7 @@ fn unpacked(backup: &Path) -> Result<Vec<u8>> {
     Ok(unpacked)
 }
 
-/// The lines that all servers have noted of one object.
+/// Returns the audit log entries of all servers for one verb and object.
 fn audit_entries(folder: &Path, verb: &str, name: &str) -> Result<Vec<Value>> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(folder)? {
@@ -294,8 +294,8 @@ fn audit_entries(folder: &Path, verb: &str, name: &str) -> Result<Vec<Value>> {
     Ok(found)
 }
 
-/// What is in a Secret is on no disk, neither before nor after its key is exchanged and the servers have started again; a
-/// backup brings it into another cluster. The audit log says who made it, and not what is in it.
+/// Secret values never appear on disk, before or after key rotation and server restarts. A backup restores them into
+/// another cluster. The audit log records who created a Secret, but not its content.
 #[test]
 fn secrets_are_encrypted_at_rest() -> Result<()> {
     let scratch = tempfile::Builder::new()
@@ -338,7 +338,7 @@ fn secrets_are_encrypted_at_rest() -> Result<()> {
         "the Secret has an unexpected value"
     );
     secret(&hidden[1])?;
-    // What changes nothing is no write, though it would be other bytes on the disk.
+    // A no-op update must not write, even though re-encryption would produce different bytes.
     let version = || -> Result<Value> {
         Ok(kubectl.json(&["get", "secret", "hidden"])?["metadata"]["resourceVersion"].take())
     };
@@ -416,7 +416,7 @@ fn secrets_are_encrypted_at_rest() -> Result<()> {
         );
     }
 
-    // Another cluster reads it, by the backup alone or by the key beside it.
+    // Another cluster can read the Secret, from the backup alone or with the separately saved key.
     let key = run_ok(&["secrets", "key", "--data", text(&data.join("server-1"))?])?;
     let key_file = cluster.scratch().join("key");
     std::fs::write(&key_file, key)?;

@@ -1,7 +1,7 @@
-//! The figures that the README promises, measured on this machine and printed.
+//! Measures and prints the startup times and idle resource usage that the README states.
 //!
-//! Bounds of time are those that hold on a small, loaded machine; the aims stand beside them. What an
-//! idle server costs is bounded by the aim itself.
+//! The time limits are those that hold on a small, loaded host, and the targets are noted next to them. Idle server
+//! cost is limited by the target itself.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -15,15 +15,15 @@ use trireme_model::{kinds, meta};
 const PODS: usize = 30;
 const UP_LIMIT: Duration = Duration::from_secs(15);
 const MEMORY_LIMIT_BYTES: u64 = 100_000_000;
-/// Aim: 300 ms.
+/// Limit for the median pod startup time. The target is 300 ms.
 const POD_LIMIT: Duration = Duration::from_secs(1);
-/// Aim: 2. On a slow machine the leader takes up to 2.5, and that of the first release (12b4c14) a seventh more in the same run
-/// of `scripts/bench.sh release`.
+/// Limit for idle CPU usage; the target is 2 %. On a slow host the leader uses up to 2.5 %, and that of the first
+/// release (12b4c14) a seventh more in the same run of `scripts/bench.sh release`.
 const CPU_LIMIT_PERCENT: f64 = 3.0;
-/// Long beside the 10 ms in which processor time is told.
+/// Measurement window, long compared with the 10 ms resolution of CPU time.
 const IDLE_WINDOW: Duration = Duration::from_secs(10);
-/// The least of so many windows counts: what else the machine does makes a server's work dearer
-/// (cold caches), never cheaper, and a server that is not idle is so in none of them.
+/// Number of windows, of which the lowest usage counts. Other load on the host only raises a server's cost (cold
+/// caches), and a server that is not idle is busy in every window.
 const IDLE_WINDOWS: usize = 6;
 
 #[test]
@@ -58,7 +58,7 @@ fn startup_and_idle_usage_are_within_budget() -> Result<()> {
     cluster.down()
 }
 
-/// Memory and processor use of each server while nothing is asked of it.
+/// Checks the memory and CPU usage of each idle server.
 fn idle(cluster: &Cluster) -> Result<()> {
     let mut servers = ["server-1", "server-2", "server-3"]
         .iter()
@@ -76,7 +76,7 @@ fn idle(cluster: &Cluster) -> Result<()> {
             .map(IdleServer::ticks)
             .collect::<Result<_>>()?;
         let begin = Instant::now();
-        // The one place where time itself is what is measured.
+        // A fixed sleep is intended here, because usage over time is what is measured.
         std::thread::sleep(IDLE_WINDOW);
         for (server, before) in servers.iter_mut().zip(before) {
             let used = (server.ticks()? - before) as f64 / TICKS_PER_SECOND;
@@ -111,19 +111,19 @@ fn idle(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Of `/proc/PID/stat`: the kernel's USER_HZ, fixed on every architecture that we run on.
+/// Unit of the CPU times in `/proc/PID/stat`: the kernel's `USER_HZ`, which is the same on all supported architectures.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// A server that is left alone.
+/// An idle server under measurement.
 struct IdleServer {
     name: &'static str,
     pid: i32,
-    /// Of a core, in the quietest window so far.
+    /// Lowest CPU usage in any window so far, in percent of a core.
     percent: f64,
 }
 
 impl IdleServer {
-    /// Processor time used since its start.
+    /// Returns the CPU time used since startup, in ticks.
     fn ticks(&self) -> Result<u64> {
         let text = std::fs::read_to_string(format!("/proc/{}/stat", self.pid))?;
         let rest = text
@@ -134,7 +134,7 @@ impl IdleServer {
         Ok(fields[11].parse::<u64>()? + fields[12].parse::<u64>()?)
     }
 
-    /// Bytes of memory that it holds.
+    /// Returns the RSS in bytes.
     fn resident(&self) -> Result<u64> {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid))?;
         let kibibytes: u64 = status
@@ -147,7 +147,7 @@ impl IdleServer {
     }
 }
 
-/// One pod after the other: from the create call to the watch event that shows it running.
+/// Starts pods sequentially. Returns the times from each create call to the watch event that reports it running.
 async fn pod_starts(cluster: &Cluster) -> Result<Vec<Duration>> {
     let client = client(cluster)?;
     let mut times = Vec::new();
@@ -196,7 +196,7 @@ fn runs(pod: &Value) -> bool {
 }
 
 fn client(cluster: &Cluster) -> Result<Client> {
-    // The administrator's credentials, as the first server keeps them.
+    // Use the administrator credentials stored on the first server.
     let tls = cluster.data().join("server-1/tls");
     let read = |name: &str| -> Result<String> {
         let path: PathBuf = tls.join(name);

@@ -1,4 +1,4 @@
-//! Claims: data outlive their pods, and go with their claim.
+//! Local PersistentVolumes: data outlives pods, is deleted with its claim, and survives a restore.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -37,7 +37,7 @@ fn volume_data_outlives_pods_and_is_deleted_with_claim() -> Result<()> {
     cluster.down()
 }
 
-/// What a StatefulSet's pod is to its claim: the same name again, and the same data.
+/// Checks that a recreated pod gets the same data from its claim, as in a StatefulSet.
 fn check_data_persists(kubectl: &Kubectl, image: &str) -> Result<()> {
     kubectl.apply(
         "apiVersion: v1
@@ -88,14 +88,14 @@ spec:
         "the data file is missing from {directory:?}"
     );
 
-    // The claim stays as long as the pod has it.
+    // The claim is protected from deletion while the pod uses it.
     kubectl.ok(&["delete", "pvc", "data-db-0", "--wait=false"])?;
     let claim = kubectl.ok(&["get", "pvc", "data-db-0"])?;
     ensure!(claim.contains("Terminating"), "{claim}");
     kubectl.ok(&["delete", "pod", "db-0"])?;
     wait_for_volume_deletion(kubectl, &volume, &directory)?;
 
-    // Another claim, whose pod is made again.
+    // Create a new claim, and recreate its pod.
     kubectl.apply(
         "apiVersion: v1
 kind: PersistentVolumeClaim
@@ -158,7 +158,7 @@ fn node_of(kubectl: &Kubectl, pod: &str) -> Result<String> {
     Ok(node.context("pod has no node")?.to_owned())
 }
 
-/// A claim's volume, and its directory: the nodes of this cluster share the machine's file system.
+/// Returns a claim's volume and its directory. The nodes of this cluster share the host's file system.
 fn volume_of(kubectl: &Kubectl, claim: &str) -> Result<(String, PathBuf)> {
     let claim = kubectl.json(&["get", "pvc", claim])?;
     let name = claim["spec"]["volumeName"]

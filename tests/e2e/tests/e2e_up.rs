@@ -1,4 +1,4 @@
-//! `trireme up` and `trireme down` in hands that make mistakes.
+//! `trireme up` and `trireme down` after user mistakes and interruptions.
 
 use std::io::{BufRead, BufReader};
 use std::path::Path;
@@ -22,7 +22,7 @@ fn text(output: &Output) -> String {
     String::from_utf8_lossy(&all).into_owned()
 }
 
-/// What is left on this machine of the cluster `id`: links, namespaces, rules, cgroups.
+/// Returns the host resources of cluster `id`: links, network namespaces, nftables tables and cgroups.
 fn host_resources(id: &str) -> Result<Vec<String>> {
     let number = id.trim_start_matches('t');
     let mut found = Vec::new();
@@ -75,7 +75,7 @@ fn down_stops_cluster_whose_files_were_deleted() -> Result<()> {
     let words = "has 1 servers and 1 nodes, and cannot be resized";
     ensure!(text(&rejected).contains(words), "{}", text(&rejected));
 
-    // As far as it can be: mounts of running containers hold what is below them.
+    // Delete as much as possible. Mounts of running containers prevent a complete removal.
     Command::new("rm").arg("-rf").arg(&data).output()?;
     ensure!(!data.join("up.json").exists());
     let elsewhere = run(&["down"], &data.with_extension("other"))?;
@@ -89,7 +89,7 @@ fn down_stops_cluster_whose_files_were_deleted() -> Result<()> {
         let pid = machine["process"]["pid"]
             .as_i64()
             .context("machine has no PID")?;
-        // One that ended and that nobody has waited for yet has no command line any more.
+        // A zombie process has an empty command line.
         let line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
         ensure!(line.is_empty(), "{machine} is still running");
     }
@@ -97,7 +97,7 @@ fn down_stops_cluster_whose_files_were_deleted() -> Result<()> {
     Ok(())
 }
 
-/// What was written down before this machine's restart, when another cluster has the number.
+/// Stale state from before a host reboot must not affect another cluster that has since taken the same ID.
 #[test]
 fn cluster_id_is_exclusive() -> Result<()> {
     let arguments = ["--servers", "1", "--nodes", "1", "--no-sample"];
@@ -130,7 +130,7 @@ fn cluster_id_is_exclusive() -> Result<()> {
     let node = &cluster.status()?["nodes"][0];
     ensure!(node["ready"] == true, "{node}");
 
-    // One that is being removed has it, too, though its bridge is gone.
+    // A cluster that is being removed keeps its ID, even after its bridge is deleted.
     let bridge = state["bridge"].as_str().context("up.json has no bridge")?;
     let gone = Command::new("ip").args(["link", "del", bridge]).status()?;
     ensure!(gone.success());
@@ -154,7 +154,7 @@ fn interrupted_up_leaves_nothing_behind() -> Result<()> {
         .arg(&data)
         .stdout(Stdio::piped())
         .spawn()?;
-    // Its first trace: from here on there is something to remove.
+    // `up.json` is created first. Once it exists, there is something to clean up.
     let file = data.join("up.json");
     let state = loop {
         if let Ok(text) = std::fs::read(&file) {
@@ -172,7 +172,7 @@ fn interrupted_up_leaves_nothing_behind() -> Result<()> {
     Ok(())
 }
 
-/// As with `trireme up | head -n 1`, and then as after a node's crash.
+/// `trireme up` survives a closed stdout, as with `| head -n 1`, and restarts a crashed node with its original flags.
 #[test]
 fn up_survives_closed_stdout_and_restarts_with_same_flags() -> Result<()> {
     let scratch = tempfile::Builder::new()
@@ -216,7 +216,7 @@ fn up_survives_closed_stdout_and_restarts_with_same_flags() -> Result<()> {
         ensure!(words.contains(&path.display().to_string()), "{words:?}");
     }
 
-    // KUBECONFIG is heeded, and a copy elsewhere says nothing of this machine's processes.
+    // `KUBECONFIG` is honoured. With a copy outside the data directory, the status omits local process details.
     let copy = data.with_extension("kubeconfig");
     std::fs::copy(data.join("kubeconfig"), &copy)?;
     for (path, is_here) in [(data.join("kubeconfig"), true), (copy, false)] {

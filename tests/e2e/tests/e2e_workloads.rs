@@ -1,5 +1,5 @@
-//! What people keep in their repositories beside Deployments, by stock kubectl: jobs, nightly jobs, agents on every node,
-//! databases.
+//! Workloads other than Deployments, through kubectl: Jobs, CronJobs, DaemonSets and StatefulSets. Also covers
+//! draining, quotas and scheduling.
 
 use std::collections::BTreeSet;
 use std::process::Command;
@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use e2e::cluster::trireme;
 use e2e::{Cluster, Kubectl, Registry, eventually};
 
-/// Of pods that start one after the other on a loaded machine.
+/// Timeout for pods that start sequentially on a loaded host.
 const TIMEOUT: Duration = Duration::from_secs(90);
 const TIMEOUT_FLAG: &str = "--timeout=90s";
 const KUBECTL: &str = "1.37";
@@ -29,7 +29,7 @@ fn workload_controllers_work() -> Result<()> {
     let cluster = Cluster::up(&["--servers", "1", "--nodes", "2", "--registries", mirrors])?;
     let kubectl = cluster.kubectl(KUBECTL)?;
     let all = || -> Result<()> {
-        // Its time comes within a minute, while the others are tried.
+        // Create the CronJob first. It fires within a minute, while the other checks run.
         create_cron_job(&kubectl, &image)?;
         jobs(&kubectl, &image)?;
         daemon_set(&kubectl, &image)?;
@@ -48,7 +48,7 @@ fn create_cron_job(kubectl: &Kubectl, image: &str) -> Result<()> {
     let flags = ["--schedule=* * * * *", "--", "true"];
     let image = format!("--image={image}");
     kubectl.ok(&[&["create", "cronjob", "tidy", image.as_str()][..], &flags].concat())?;
-    // At once, as people try theirs.
+    // Trigger it manually, as a user would to test it.
     kubectl.ok(&["create", "job", "now", "--from=cronjob/tidy"])?;
     wait_for_job(kubectl, "now")
 }
@@ -199,7 +199,7 @@ spec:
     wait_for_rollout(kubectl, "statefulset/db")?;
     let claims = kubectl.ok(&["get", "persistentvolumeclaims", "--no-headers"])?;
     ensure!(claims.matches(" Bound ").count() == 2, "{claims}");
-    // The name leads to the pod, whatever its address is.
+    // The pod's stable DNS name resolves regardless of its address.
     eventually("db-0 resolves db-1 by name", TIMEOUT, || {
         let name = "db-1.db.default.svc.cluster.local";
         kubectl.ok(&["exec", "db-0", "--", "nslookup", name])
@@ -224,7 +224,7 @@ spec:
     Ok(())
 }
 
-/// A node is emptied as far as a disruption budget allows.
+/// Checks that draining a node respects a PodDisruptionBudget.
 fn check_drain(kubectl: &Kubectl, image: &str) -> Result<()> {
     kubectl.apply(&format!(
         "apiVersion: apps/v1
@@ -269,7 +269,7 @@ spec:
     wait_for_pods_deleted(kubectl, "app=web")
 }
 
-/// A namespace has no more than its quota, and its containers what its limits give them.
+/// Checks that a ResourceQuota is enforced and that a LimitRange defaults container resources.
 fn check_quota_and_limit_range(kubectl: &Kubectl, image: &str) -> Result<()> {
     kubectl.ok(&["create", "namespace", "small"])?;
     kubectl.apply(
@@ -315,7 +315,7 @@ spec: {hard: {pods: '1', requests.memory: 40Mi}}
     Ok(())
 }
 
-/// `trireme explain` says why a pod waits, also before there is one.
+/// Checks that `trireme explain` reports why a pod is pending, also with `--what-if` before the pod exists.
 fn check_explain(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
     let explain = |arguments: &[&str]| -> Result<String> {
         let mut command = Command::new(trireme()?);
@@ -352,7 +352,7 @@ spec: {{containers: [{{name: main, image: {image}, resources: {{requests: {{cpu:
     Ok(())
 }
 
-/// Two pods that start together, for a scheduler that comes after them.
+/// Checks gang scheduling of two pods, with a scheduler profile that is added after the first pod.
 fn check_gang_scheduling(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
     let member = |name: &str| {
         format!(

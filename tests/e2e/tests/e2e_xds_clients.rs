@@ -1,5 +1,5 @@
-//! Members of the mesh that are not ours: a stock Envoy and proxyless gRPC get their configuration
-//! from real servers and route by a VirtualService to real upstreams. Envoy speaks mutual TLS with a sidecar, at either end.
+//! Third-party xDS clients: unmodified Envoy and proxyless gRPC get their configuration from real servers and route to
+//! real upstreams by a VirtualService. Envoy also uses mTLS with a sidecar, as both client and server.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -12,17 +12,17 @@ use e2e::kubectl::peers;
 use e2e::{Cluster, Kubectl, eventually, http};
 use serde_json::Value;
 
-/// Pods on a loaded machine, and Envoy's start.
+/// Timeout for pods and Envoy to start on a loaded host.
 const TIMEOUT: Duration = Duration::from_secs(90);
 const NAMESPACE: &str = "members";
-/// Where the gateway that Envoy is listens, inside the node's namespace.
+/// Port of the Envoy gateway, in the node's network namespace.
 const GATEWAY_PORT: u16 = 18080;
 const ADMIN_PORT: u16 = 15900;
-/// The gRPC upstreams' ports there, of version v1 and v2.
+/// Ports of the v1 and v2 gRPC upstreams, in the node's network namespace.
 const GRPC_PORTS: [u16; 2] = [19001, 19002];
-/// Requests that a split is measured over. At 75 % the standard deviation is 2.2 %.
+/// Number of requests over which a traffic split is measured. At 75 %, the standard deviation is 2.2 %.
 const SAMPLE_SIZE: u32 = 400;
-/// Five standard deviations.
+/// Allowed deviation from the split: five standard deviations.
 const TOLERANCE: f64 = 0.11;
 
 const SERVICES: &str = "
@@ -79,8 +79,8 @@ spec:
   - {name: v2, labels: {version: v2}}
 ";
 
-/// A pod with a sidecar that hears nobody in the clear. Envoy leads to it from two ports, one of which asks for mutual TLS. The pod
-/// knows that one by two Services: `envoy` says who Envoy is, and `impostor` expects somebody else.
+/// A sidecar pod with STRICT mTLS. Envoy routes to it from two ports, one of which requires mTLS. The pod reaches that
+/// port through two Services: `envoy` expects Envoy's identity, and `impostor` expects a different one.
 const MTLS_MANIFEST: &str = "
 apiVersion: v1
 kind: Namespace
@@ -125,7 +125,7 @@ spec:
   http: [{route: [{destination: {host: side.sidecars.svc.cluster.local}}]}]
 ";
 
-/// A Service that leads to Envoy's port for mutual TLS, and takes the service account `account` of Envoy's namespace there.
+/// Returns a Service that routes to Envoy's mTLS port and expects the identity of `account` in Envoy's namespace.
 fn envoy_service(name: &str, account: &str, address: Ipv4Addr) -> String {
     format!(
         "
@@ -152,7 +152,7 @@ spec:
     )
 }
 
-/// Most go to v1; one user, and whatever `to_v2` says, to v2.
+/// Returns a VirtualService that sends one user and `to_v2` percent of other traffic to v2, and the rest to v1.
 fn virtual_service(name: &str, hosts: &str, to: &str, gateways: &str, to_v2: u32) -> String {
     format!(
         "
@@ -195,7 +195,7 @@ spec:
     )
 }
 
-/// Ends with the test.
+/// A child process that is killed when dropped.
 struct Running(Child);
 
 impl Drop for Running {
@@ -285,7 +285,7 @@ impl Fixture {
         Ok(String::from_utf8(output.stdout)?)
     }
 
-    /// Starts a program in the node's network, where pods can be reached.
+    /// Starts a process in the node's network namespace, from which pods are reachable.
     fn spawn(&self, program: &Path, arguments: &[&str], log: &str) -> Result<Running> {
         let log = std::fs::File::create(self.cluster.scratch().join(log))?;
         let mut command = Command::new(program);
@@ -298,7 +298,7 @@ impl Fixture {
         Ok(Running(child))
     }
 
-    /// States of a workload by kind, once it is connected.
+    /// Returns the server of a connected workload and its sync state per xDS type.
     fn states(&self, workload: &str) -> Result<(String, BTreeMap<String, String>)> {
         let status: Value =
             serde_json::from_str(&self.trireme(&["mesh", "status", "-o", "json"])?)?;
@@ -311,7 +311,7 @@ impl Fixture {
         Ok((text(&found["server"]), states.collect()))
     }
 
-    /// An Envoy as gateway. `lost` is a server that is killed on the way.
+    /// Runs Envoy as a gateway. If `lost` is not empty, Envoy's server is killed during the test.
     fn envoy(&mut self, protocol: &str, lost: &str) -> Result<()> {
         let token = self.token.display().to_string();
         let admin = ADMIN_PORT.to_string();
@@ -374,7 +374,7 @@ impl Fixture {
         let changed = std::time::Instant::now();
         self.kubectl
             .apply(&virtual_service("web", "web.example", "web", "gate", 100))?;
-        // One in four went there before: so many in a row do not.
+        // With the old 25 % split, 20 consecutive v2 responses would be practically impossible.
         eventually("all requests go to v2", TIMEOUT, || {
             for _ in 0..20 {
                 ensure!(self.responding_version(&[])? == "v2");
@@ -407,7 +407,8 @@ impl Fixture {
         Ok(())
     }
 
-    /// Envoy calls the pod, which calls Envoy, which calls the pod: each end that takes a connection tells who both are.
+    /// Envoy calls the pod, which calls Envoy, which calls the pod. Each server side adds both identities to
+    /// `x-forwarded-client-cert`.
     fn check_mtls(&self) -> Result<()> {
         let gateway = SocketAddr::from((self.address, GATEWAY_PORT));
         let by = |service: &str| {
@@ -443,8 +444,8 @@ impl Fixture {
         .map(drop)
     }
 
-    /// The server that Envoy is connected to is killed: requests go on, and another server tells the
-    /// news.
+    /// Kills the server that Envoy is connected to. Requests must keep working, and Envoy must reconnect to another
+    /// server.
     fn check_server_failover(&self, server: &str) -> Result<()> {
         let pid = self.cluster.pid_of(server)?;
         nix::sys::signal::kill(
@@ -486,7 +487,7 @@ impl Fixture {
         Ok(found)
     }
 
-    /// Which version answers through Envoy.
+    /// Returns the version that responds through Envoy.
     fn responding_version(&self, headers: &[(&str, &str)]) -> Result<String> {
         let gateway = SocketAddr::from((self.address, GATEWAY_PORT));
         let response = http::get(gateway, "web.example", "/", headers)?;

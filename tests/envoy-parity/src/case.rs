@@ -1,4 +1,4 @@
-//! What a case is, and how what two proxies did is compared.
+//! Parity test cases, their fixture, and the comparison of Envoy's behaviour with Trireme's.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -17,14 +17,14 @@ use crate::proxy::Proxy;
 use crate::statistics;
 use crate::upstream::{Attempt, Upstreams};
 
-/// What one proxy did in a case.
+/// The observed behaviour of one proxy in one case.
 #[derive(Clone, Debug, Default)]
 pub struct Observation {
-    /// Compared as it is.
+    /// Data that must match exactly.
     pub exact: Value,
-    /// Each a sample of counts, compared by chi-squared.
+    /// Named frequency samples, compared with a chi-squared test.
     pub samples: BTreeMap<String, BTreeMap<String, u64>>,
-    /// Milliseconds, each with how far apart the two may be.
+    /// Named durations in milliseconds, each with the allowed difference between the proxies.
     pub times: BTreeMap<String, (f64, f64)>,
 }
 
@@ -41,26 +41,26 @@ pub type CaseFuture = Pin<Box<dyn Future<Output = Result<Observation>> + Send>>;
 pub type Script = Box<dyn Fn(Fixture) -> CaseFuture + Send + Sync>;
 pub type Configuration = Box<dyn Fn(&CaseScope) -> Resources + Send + Sync>;
 
-/// Requests of which the fastest counts.
+/// Number of requests in a timing measurement. The fastest one counts.
 const TIMING_SAMPLES: usize = 4;
-/// Times may differ by this share,
+/// Relative tolerance for durations.
 const RELATIVE_TIME_TOLERANCE: f64 = 0.05;
-/// and by what the machine's scheduling adds.
+/// Additional absolute tolerance for scheduling delays.
 const TIME_SLACK_MS: f64 = 60.0;
-/// Answers in a row that show a change to be in force.
+/// Number of consecutive matching responses that confirm a configuration change.
 const CONFIRMING_RESPONSES: usize = 6;
-/// By then it is, also on a loaded machine.
+/// Time within which a configuration change must take effect, even on a loaded machine.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A configuration and a script of requests.
+/// A parity test case: a configuration and a script of requests.
 pub struct Case {
     pub group: &'static str,
     pub name: String,
-    /// Scripted servers that it needs.
+    /// Number of scripted upstream hosts that the case needs.
     pub hosts: usize,
     pub configuration: Configuration,
     pub script: Script,
-    /// What each proxy must have shown by itself, beside being as the other.
+    /// Distributions that each proxy's samples must follow, in addition to matching the other proxy.
     pub expected: Vec<(String, Vec<(&'static str, f64)>)>,
 }
 
@@ -87,13 +87,14 @@ impl Case {
         }
     }
 
-    /// A sample of both must be drawn from these shares.
+    /// Requires the named sample of both proxies to follow these proportions.
     pub fn expecting(mut self, sample: &str, shares: &[(&'static str, f64)]) -> Case {
         self.expected.push((sample.to_owned(), shares.to_vec()));
         self
     }
 
-    /// Sends the requests one after the other; answers, what the servers saw and the log are compared.
+    /// Creates a case that sends `requests` sequentially and compares the responses, the upstream requests and the
+    /// access log.
     pub fn exchanges<C>(
         group: &'static str,
         name: impl Into<String>,
@@ -111,7 +112,7 @@ impl Case {
     }
 }
 
-/// A proxy with a case's configuration, and the servers behind it.
+/// Test fixture: a proxy with a case's configuration, and its upstreams.
 #[derive(Clone)]
 pub struct Fixture {
     pub scope: CaseScope,
@@ -120,19 +121,19 @@ pub struct Fixture {
 }
 
 impl Fixture {
-    /// The key of this side's request of a number.
+    /// Returns the key that identifies request `number` of this proxy and case.
     pub fn key(&self, number: usize) -> String {
         format!("{}/{}/{number:05}/", self.scope.side, self.scope.name)
     }
 
-    /// Sends a request under its own key.
+    /// Sends a request with its key in the `x-key` header.
     pub async fn send(&self, number: usize, request: &Request) -> Result<Response> {
         let request = request.clone().header("x-key", &self.key(number));
         client::send(self.scope.listener, &request).await
     }
 
-    /// Tells the proxy of changed routes and endpoints, and asks until `there` says of an answer that the change is in
-    /// force. Answers what came on the way; every proxy is asked under keys from `first` on.
+    /// Pushes changed routes and endpoints, then repeats `request`, numbered from `first`, until `is_applied` confirms
+    /// the change. Returns all responses received.
     pub async fn change(
         &self,
         resources: &Resources,
@@ -143,7 +144,7 @@ impl Fixture {
         self.proxy.change(resources)?;
         let begin = Instant::now();
         let mut seen = Vec::new();
-        // A change is there once it is there several times: two hosts take turns.
+        // Require several matches in a row, because round robin may alternate between an old and a new host.
         let mut in_a_row = 0;
         for number in first.. {
             let response = self.send(number, request).await?;
@@ -165,22 +166,22 @@ impl Fixture {
         Ok(seen)
     }
 
-    /// What reached the servers of a request.
+    /// Returns the upstream attempts of a request.
     pub fn attempts(&self, number: usize) -> Vec<Attempt> {
         self.upstreams.attempts(&self.key(number))
     }
 
-    /// Hosts that a request was sent to, and what each was sent.
+    /// Returns each host that a request was sent to, with the request that the host received.
     pub fn upstream_requests(&self, number: usize) -> Value {
         self.upstream_requests_with(number, true)
     }
 
-    /// The same; whether what came later are tries of the first.
+    /// Like [`Self::upstream_requests`]. `are_retries` is true if later attempts are retries of the first.
     pub fn upstream_requests_with(&self, number: usize, are_retries: bool) -> Value {
         let mut list = Vec::new();
         for (index, attempt) in self.attempts(number).into_iter().enumerate() {
             let mut request = self.normalize(attempt.request);
-            // What is left of the time, to the millisecond.
+            // The remaining timeout of a retry varies by milliseconds, so mask it.
             if are_retries
                 && index > 0
                 && let Some(left) = request.pointer_mut("/headers/x-envoy-expected-rq-timeout-ms")
@@ -192,7 +193,7 @@ impl Fixture {
         list.into()
     }
 
-    /// A request without what differs from run to run and from side to side.
+    /// Masks the parts of a request that differ between runs and between proxies.
     fn normalize(&self, mut seen: Value) -> Value {
         if let Some(headers) = seen["headers"].as_object_mut() {
             headers.remove("x-key");
@@ -239,7 +240,7 @@ impl Fixture {
         })
     }
 
-    /// Answers and what the servers saw, without waiting for the log.
+    /// Sends requests and returns the responses and upstream requests, without waiting for the access log.
     pub async fn responses(&self, requests: &[Request]) -> Result<Value> {
         let mut list = Vec::new();
         for (number, request) in requests.iter().enumerate() {
@@ -251,7 +252,7 @@ impl Fixture {
         Ok(list.into())
     }
 
-    /// All that the access log has of the first requests, with the reasons for their answers.
+    /// Returns the full access log lines of the first `count` requests, including the response code details.
     pub async fn log_lines(&self, count: usize) -> Result<Vec<String>> {
         let mut lines = Vec::new();
         for key in (0..count).map(|number| self.key(number)) {
@@ -260,7 +261,7 @@ impl Fixture {
         Ok(lines)
     }
 
-    /// Code, flags and attempts that the access log has of a request.
+    /// Returns the status, response flags and attempt count from a request's access log line.
     pub async fn log(&self, number: usize) -> Result<Value> {
         let line = self.proxy.log_line(&self.key(number)).await?;
         let mut fields = line.split(' ').skip(1);
@@ -268,13 +269,13 @@ impl Fixture {
         Ok(json!({ "code": next_field(), "flags": next_field(), "attempts": next_field() }))
     }
 
-    /// Counters of one of the case's clusters.
+    /// Returns counters of one of the case's clusters.
     pub async fn counters(&self, cluster: &str, names: &[&str]) -> Result<Value> {
         self.counters_with_prefix(&format!("cluster.{}.", self.scope.cluster(cluster)), names)
             .await
     }
 
-    /// Counters of the case's connection manager.
+    /// Returns counters of the case's HTTP connection manager.
     pub async fn http_counters(&self, names: &[&str]) -> Result<Value> {
         self.counters_with_prefix(&format!("http.{}.", self.scope.name), names)
             .await
@@ -294,7 +295,7 @@ impl Fixture {
         Ok(json!(picked))
     }
 
-    /// How many of `count` requests each host, or each status where no host answered, got.
+    /// Sends `count` requests and counts them by responding host, or by status if no host responded.
     pub async fn sample(&self, count: usize, request: &Request) -> Result<BTreeMap<String, u64>> {
         let mut sample = BTreeMap::new();
         for number in 0..count {
@@ -308,8 +309,8 @@ impl Fixture {
         Ok(sample)
     }
 
-    /// The least time that a request takes of a few, and how far apart the two sides may be: a busy machine makes an
-    /// answer later, never earlier. Numbered from 1.
+    /// Returns the shortest duration of several requests, numbered from 1, and the tolerance for comparing it. The
+    /// minimum is used because load can only delay a response.
     pub async fn min_duration(&self, request: &Request, first: Duration) -> Result<(f64, f64)> {
         let mut shortest = first;
         for number in 1..TIMING_SAMPLES {
@@ -319,7 +320,7 @@ impl Fixture {
         Ok((time, time * RELATIVE_TIME_TOLERANCE + TIME_SLACK_MS))
     }
 
-    /// Sends `count` requests at once, numbered from `first`; answers in their order.
+    /// Sends `count` requests concurrently, numbered from `first`, and returns the responses in order.
     pub async fn send_concurrently(
         &self,
         first: usize,
@@ -331,8 +332,8 @@ impl Fixture {
     }
 }
 
-/// Forwarding addresses that a client named stay; those that a proxy adds depend on the machine: for a client
-/// on loopback Envoy names the machine's own address, we name the client's.
+/// Masks the `x-forwarded-for` entries that a proxy adds, and keeps those that the client sent. For a loopback client,
+/// Envoy adds the machine's own address, whereas Trireme adds the client's.
 fn mask_added_addresses(value: &Value) -> String {
     let named = |address: &str| match address.trim() {
         "192.0.2.7" => "192.0.2.7",
@@ -342,7 +343,7 @@ fn mask_added_addresses(value: &Value) -> String {
     text.split(',').map(named).collect::<Vec<_>>().join(",")
 }
 
-/// Why what the two did is not the same; nothing where it is.
+/// Compares the two proxies' observations and returns an error that describes any difference.
 pub fn compare(case: &Case, envoy: &Observation, own: &Observation) -> Result<()> {
     let mut differences = Vec::new();
     differ("", &envoy.exact, &own.exact, &mut differences);
@@ -377,7 +378,7 @@ pub fn compare(case: &Case, envoy: &Observation, own: &Observation) -> Result<()
     expect(case, own)
 }
 
-/// Whether a proxy's samples are drawn from the shares that the configuration asks for.
+/// Checks that a proxy's samples follow the distributions that the case expects.
 pub fn expect(case: &Case, observation: &Observation) -> Result<()> {
     for (name, shares) in &case.expected {
         let sample = observation.samples.get(name).cloned().unwrap_or_default();
@@ -414,7 +415,7 @@ fn differ(path: &str, envoy: &Value, own: &Value, found: &mut Vec<String>) {
     }
 }
 
-/// Milliseconds.
+/// Converts a duration to fractional milliseconds.
 pub fn milliseconds(duration: Duration) -> f64 {
     duration.as_secs_f64() * 1000.0
 }

@@ -1,4 +1,4 @@
-//! HTTP/1.1 byte by byte: what was sent is exactly what a case says, and what came is seen as it is.
+//! Raw HTTP/1.1 client. It sends exactly the bytes that a case specifies and reports responses unmodified.
 
 pub mod http2;
 
@@ -11,12 +11,12 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
-/// No case waits longer for one answer.
+/// Timeout for one response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(40);
-/// A head larger than any case has: 431 is answered long before.
+/// Maximum size of a head. It is well above the size at which the proxies return 431.
 const MAX_HEAD_BYTES: usize = 256 * 1024;
 
-/// Start line and headers, names in lower case.
+/// A start line and headers, with names in lower case.
 #[derive(Clone, Debug, Default)]
 pub struct Head {
     pub line: String,
@@ -30,7 +30,7 @@ impl Head {
     }
 }
 
-/// A request as it goes over the wire.
+/// A request as it is sent on the wire.
 #[derive(Clone, Debug)]
 pub struct Request {
     pub method: String,
@@ -54,13 +54,13 @@ impl Request {
         self
     }
 
-    /// Replaces a header of the name.
+    /// Sets a header, replacing any with the same name.
     pub fn header(mut self, name: &str, value: &str) -> Request {
         self.headers.retain(|(key, _)| key != name);
         self.append_header(name, value)
     }
 
-    /// Adds a header, also beside another of the name.
+    /// Appends a header, keeping any with the same name.
     pub fn append_header(mut self, name: &str, value: &str) -> Request {
         self.headers.push((name.to_owned(), value.to_owned()));
         self
@@ -89,14 +89,14 @@ impl Request {
     }
 }
 
-/// What came back.
+/// A received response.
 #[derive(Clone, Debug)]
 pub struct Response {
-    /// 0 when the connection ended without an answer.
+    /// Response status, or 0 if the connection closed without a response.
     pub status: u16,
     pub headers: Vec<(String, String)>,
     pub body: String,
-    /// The body came to its end.
+    /// True if the whole body was received.
     pub complete: bool,
     pub duration: Duration,
 }
@@ -107,7 +107,7 @@ impl Response {
         named.next().map(|(_, value)| value.as_str())
     }
 
-    /// Without what differs from run to run.
+    /// Returns the response as JSON, masking values that differ between runs.
     pub fn json(&self) -> Value {
         let mut headers = Map::new();
         for (name, value) in &self.headers {
@@ -129,19 +129,19 @@ impl Response {
     }
 }
 
-/// One request on a connection of its own.
+/// Sends one request on a new connection.
 pub async fn send(to: SocketAddr, request: &Request) -> Result<Response> {
     let head_only = request.method == "HEAD";
     send_bytes(to, &request.bytes(), head_only).await
 }
 
-/// Whatever bytes on a connection of their own, and the answer to them.
+/// Sends raw bytes on a new connection and returns the response.
 pub async fn send_bytes(to: SocketAddr, bytes: &[u8], head_only: bool) -> Result<Response> {
     let begin = Instant::now();
     let exchange = async {
         let mut stream = TcpStream::connect(to).await.context("connecting")?;
         stream.set_nodelay(true)?;
-        // It may have answered and closed before it has read everything.
+        // Ignore errors, because the proxy may respond and close before it has read everything.
         let _ = stream.write_all(bytes).await;
         receive(&mut stream, head_only).await
     };
@@ -152,7 +152,7 @@ pub async fn send_bytes(to: SocketAddr, bytes: &[u8], head_only: bool) -> Result
     Ok(response)
 }
 
-/// The next answer on a connection.
+/// Reads the next response from a connection.
 pub async fn receive(stream: &mut TcpStream, head_only: bool) -> Result<Response> {
     let mut buffer = Vec::new();
     let mut response = Response {
@@ -163,7 +163,7 @@ pub async fn receive(stream: &mut TcpStream, head_only: bool) -> Result<Response
         duration: Duration::ZERO,
     };
     loop {
-        // A reset shows as an error, an orderly end as none; a client cannot do otherwise with either.
+        // Treat a reset and an orderly close alike, because a client gets no response in either case.
         let Ok(Some(head)) = read_head(stream, &mut buffer).await else {
             return Ok(response);
         };
@@ -186,7 +186,7 @@ pub async fn receive(stream: &mut TcpStream, head_only: bool) -> Result<Response
     }
 }
 
-/// Reads up to the empty line; `None` when the connection ends before a first byte.
+/// Reads a head up to its empty line. Returns `None` if the connection closes before the first byte.
 pub async fn read_head(stream: &mut TcpStream, buffer: &mut Vec<u8>) -> Result<Option<Head>> {
     let end = loop {
         if let Some(end) = buffer.windows(4).position(|bytes| bytes == b"\r\n\r\n") {
@@ -213,7 +213,7 @@ pub async fn read_head(stream: &mut TcpStream, buffer: &mut Vec<u8>) -> Result<O
     Ok(Some(Head { line, headers }))
 }
 
-/// Reads a body by its length, its chunks, or (of a response) to the connection's end.
+/// Reads a body framed by `Content-Length`, chunked encoding or, if `to_end` is set, connection close.
 pub async fn read_body(
     stream: &mut TcpStream,
     buffer: &mut Vec<u8>,
@@ -230,7 +230,7 @@ pub async fn read_body(
             let size = line.split(';').next().unwrap_or_default();
             let size = usize::from_str_radix(size.trim(), 16).context("invalid chunk size")?;
             if size == 0 {
-                // Trailers, then an empty line.
+                // Skip the trailers and the final empty line.
                 while !take_line(stream, buffer).await?.is_empty() {}
                 return Ok(body);
             }

@@ -1,4 +1,4 @@
-//! Listeners and clusters in Envoy's JSON, with what every case has in common.
+//! Builders for listeners and clusters in Envoy's JSON format, with the settings that all cases share.
 
 use std::net::SocketAddr;
 
@@ -6,23 +6,23 @@ use serde_json::{Value, json};
 
 use crate::loopback::CaseScope;
 
-/// One line for each request: key, code, flags, attempts, details.
+/// Access log format: request key, status, response flags, attempt count and response code details.
 const ACCESS_LOG: &str = "%REQ(X-KEY)% %RESPONSE_CODE% %RESPONSE_FLAGS% %UPSTREAM_REQUEST_ATTEMPT_COUNT% %RESPONSE_CODE_DETAILS%\n";
 
-/// The resources of a case.
+/// The xDS resources of a case.
 #[derive(Clone, Debug, Default)]
 pub struct Resources {
     pub listeners: Vec<Value>,
     pub clusters: Vec<Value>,
-    /// Route configurations, where listeners name them.
+    /// Route configurations for listeners that use RDS.
     pub routes: Vec<Value>,
-    /// Endpoints, where clusters have them discovered.
+    /// Endpoints for clusters that use EDS.
     pub endpoints: Vec<Value>,
-    /// Certificates, where TLS has them discovered.
+    /// Secrets for TLS contexts that use SDS.
     pub secrets: Vec<Value>,
 }
 
-/// `other` over `base`, objects merged; null takes out.
+/// Merges `other` into `base` recursively. A null value removes the key.
 pub fn merged(mut base: Value, other: Value) -> Value {
     merge(&mut base, other);
     base
@@ -43,7 +43,7 @@ fn merge(base: &mut Value, other: Value) {
     }
 }
 
-/// A message inside an Any.
+/// Wraps a message in an `Any`.
 pub fn typed(full_name: &str, message: Value) -> Value {
     merged(
         json!({ "@type": format!("type.googleapis.com/{full_name}") }),
@@ -59,13 +59,13 @@ pub fn endpoint(at: SocketAddr, extra: Value) -> Value {
     merged(json!({ "endpoint": { "address": address(at) } }), extra)
 }
 
-/// A cluster of fixed endpoints, round robin, with `extra` merged in.
+/// Builds a static round-robin cluster, with `extra` merged in.
 pub fn cluster(scope: &CaseScope, name: &str, hosts: &[SocketAddr], extra: Value) -> Value {
     let endpoints: Vec<Value> = hosts.iter().map(|at| endpoint(*at, json!({}))).collect();
     cluster_with_localities(scope, name, json!([{ "lb_endpoints": endpoints }]), extra)
 }
 
-/// A cluster with its localities spelled out.
+/// Builds a static cluster with explicit localities.
 pub fn cluster_with_localities(
     scope: &CaseScope,
     name: &str,
@@ -83,7 +83,7 @@ pub fn cluster_with_localities(
     merged(base, extra)
 }
 
-/// A cluster whose endpoints are discovered, round robin, with `extra` merged in.
+/// Builds an EDS round-robin cluster, with `extra` merged in.
 pub fn eds_cluster(scope: &CaseScope, name: &str, extra: Value) -> Value {
     let name = scope.cluster(name);
     let base = json!({
@@ -96,7 +96,7 @@ pub fn eds_cluster(scope: &CaseScope, name: &str, extra: Value) -> Value {
     merged(base, extra)
 }
 
-/// The endpoints of such a cluster, each with its weight.
+/// Builds the weighted endpoints of an EDS cluster.
 pub fn endpoints(scope: &CaseScope, name: &str, hosts: &[(SocketAddr, u32)]) -> Value {
     let endpoints: Vec<Value> = hosts
         .iter()
@@ -105,7 +105,7 @@ pub fn endpoints(scope: &CaseScope, name: &str, hosts: &[(SocketAddr, u32)]) -> 
     json!({ "cluster_name": scope.cluster(name), "endpoints": [{ "lb_endpoints": endpoints }] })
 }
 
-/// A listener whose routes are discovered.
+/// Builds a listener that gets its routes through RDS.
 pub fn rds_listener(scope: &CaseScope) -> Value {
     let rds = json!({
         "route_config_name": scope.name,
@@ -119,12 +119,12 @@ pub fn rds_listener(scope: &CaseScope) -> Value {
     )
 }
 
-/// The routes of such a listener.
+/// Builds the route configuration for an RDS listener.
 pub fn routes(scope: &CaseScope, virtual_hosts: Value) -> Value {
     json!({ "name": scope.name, "virtual_hosts": virtual_hosts })
 }
 
-/// Speaks HTTP/2 to its endpoints.
+/// Returns the cluster options that enable upstream HTTP/2.
 pub fn http2() -> Value {
     json!({ "typed_extension_protocol_options": {
         "envoy.extensions.upstreams.http.v3.HttpProtocolOptions": typed(
@@ -144,7 +144,7 @@ fn access_log(scope: &CaseScope) -> Value {
     }])
 }
 
-/// A listener with filter chains of its own, that looks into TLS.
+/// Builds a listener with a TLS inspector and the given filter chains.
 pub fn tls_inspector_listener(scope: &CaseScope, chains: Value) -> Value {
     json!({
         "name": scope.name,
@@ -166,13 +166,13 @@ fn listener(scope: &CaseScope, filters: Value) -> Value {
     })
 }
 
-/// HTTP filters before the router.
+/// Builds a named filter with a typed configuration.
 pub fn filter(name: &str, full_name: &str, config: Value) -> Value {
     json!({ "name": name, "typed_config": typed(full_name, config) })
 }
 
-/// Policies for requests (`http`) or connections (`network`): one, for whoever is such a principal. `field` says whether
-/// they are enforced.
+/// Builds an RBAC filter for the `http` or `network` layer with one policy that matches `principal`. `field` is `rules`
+/// to enforce it or `shadow_rules` for a dry run.
 pub fn policy(layer: &str, field: &str, action: &str, principal: Value) -> Value {
     let policy = json!({ "permissions": [{ "any": true }], "principals": [principal] });
     let mut config = json!({ field: { "action": action, "policies": { "chosen": policy } }, "shadow_rules_stat_prefix": "tried_" });
@@ -186,7 +186,7 @@ pub fn policy(layer: &str, field: &str, action: &str, principal: Value) -> Value
     )
 }
 
-/// An HTTP listener with these virtual hosts; `manager` is merged into its connection manager.
+/// Builds an HTTP listener with these virtual hosts. `manager` is merged into its connection manager.
 pub fn http(scope: &CaseScope, virtual_hosts: Value, filters: Vec<Value>, manager: Value) -> Value {
     let mut filters = filters;
     filters.push(filter(
@@ -211,7 +211,7 @@ pub fn http(scope: &CaseScope, virtual_hosts: Value, filters: Vec<Value>, manage
     )
 }
 
-/// A TCP listener.
+/// Builds a TCP proxy listener.
 pub fn tcp(scope: &CaseScope, config: Value) -> Value {
     let base = json!({ "stat_prefix": scope.name, "access_log": access_log(scope) });
     let proxy = typed(
@@ -224,18 +224,18 @@ pub fn tcp(scope: &CaseScope, config: Value) -> Value {
     )
 }
 
-/// One virtual host for every name.
+/// Builds a virtual host that matches every domain.
 pub fn any_host(routes: Value) -> Value {
     json!([{ "name": "all", "domains": ["*"], "routes": routes }])
 }
 
-/// A route of everything to one of the case's clusters, with `extra` in its action.
+/// Builds a catch-all route to one of the case's clusters, with `extra` merged into its action.
 pub fn route_to(scope: &CaseScope, name: &str, extra: Value) -> Value {
     let action = merged(json!({ "cluster": scope.cluster(name) }), extra);
     json!({ "match": { "prefix": "/" }, "route": action })
 }
 
-/// An HTTP listener that sends everything to its one cluster, `a`, with `action` in its route.
+/// Builds an HTTP listener that routes everything to the single cluster `a`, with `action` merged into the route.
 pub fn one_route(scope: &CaseScope, action: Value, cluster: Value) -> Resources {
     let routes = any_host(json!([route_to(scope, "a", action)]));
     Resources {

@@ -1,8 +1,8 @@
-//! What differs from Envoy on purpose.
+//! Deliberate differences from Envoy.
 
-/// A case whose difference is meant, and why.
+/// A case that is expected to differ from Envoy, with the reason.
 pub struct Difference {
-    /// `group/name`; a `*` at the end stands for any rest.
+    /// The case's `group/name`. A trailing `*` matches any suffix.
     pub case: &'static str,
     pub reason: &'static str,
 }

@@ -1,4 +1,4 @@
-//! Issuers of JSON Web Tokens, with keys of this run.
+//! JWT issuers with keys that are generated for each test run.
 
 use std::process::Command;
 use std::sync::OnceLock;
@@ -20,7 +20,7 @@ pub const ALGORITHMS: [&str; 12] = [
     "HS384", "HS512",
 ];
 
-/// A key of every kind.
+/// A JWT issuer with one key of every type.
 pub struct Issuer {
     rsa: RsaKeyPair,
     p256: EcdsaKeyPair,
@@ -33,16 +33,16 @@ pub fn encoded(bytes: impl AsRef<[u8]>) -> String {
     URL_SAFE_NO_PAD.encode(bytes)
 }
 
-/// The one that proxies believe, and a stranger.
+/// Returns the trusted issuer and an untrusted one.
 ///
 /// # Panics
-/// When keys cannot be made.
+/// Panics if key generation fails.
 pub fn issuers() -> &'static [Issuer; 2] {
     static ISSUERS: OnceLock<[Issuer; 2]> = OnceLock::new();
     ISSUERS.get_or_init(|| [(); 2].map(|()| Issuer::new().expect("keys")))
 }
 
-/// A token of HS256 by any secret.
+/// Returns an HS256 token signed with an arbitrary secret.
 pub fn hs256_token(secret: &[u8], claims: &Value) -> String {
     let message = format!(
         "{}.{}",
@@ -58,7 +58,7 @@ pub fn hs256_token(secret: &[u8], claims: &Value) -> String {
 
 impl Issuer {
     fn new() -> Result<Issuer> {
-        // ring makes no keys of RSA.
+        // ring cannot generate RSA keys.
         let rsa = Command::new("openssl")
             .args(["genpkey", "-algorithm", "RSA"])
             .output()
@@ -85,12 +85,12 @@ impl Issuer {
         })
     }
 
-    /// Its public key of RSA, in DER.
+    /// Returns the DER-encoded RSA public key.
     pub fn public_rsa(&self) -> &[u8] {
         self.rsa.public().as_ref()
     }
 
-    /// Its key for an algorithm, without a name.
+    /// Returns the JWK for an algorithm, without a `kid`.
     pub fn key(&self, algorithm: &str) -> Value {
         let point = |curve: &str, key: &EcdsaKeyPair| {
             let both = &key.public_key().as_ref()[1..];
@@ -111,10 +111,10 @@ impl Issuer {
         }
     }
 
-    /// A token; `header` is merged into its own, and `claims` are written as they are shown.
+    /// Signs a token. `header` is merged into the default header, and `claims` is used verbatim as the payload.
     ///
     /// # Panics
-    /// When the system has no randomness.
+    /// Panics if the system's random number generator fails.
     pub fn token(&self, algorithm: &str, header: Value, claims: impl ToString) -> String {
         let header = merged(json!({ "alg": algorithm, "typ": "JWT" }), header);
         let message = format!(

@@ -1,10 +1,10 @@
-//! Envoy as the oracle of our proxy: the same xDS configuration and the same requests to both, and what
-//! each of them did compared: statuses, bodies, headers, response flags, counters, proportions, times.
+//! Differential tests of the proxy against Envoy. Both get the same xDS configuration and the same requests, and their
+//! statuses, bodies, headers, response flags, counters, distributions and timings are compared.
 //!
-//! A [`case`] is a configuration in Envoy's own JSON and a script of requests. [`proxy`] starts a stock
-//! Envoy and our proxy, each subscribed to one ADS server of ours, all on loopback addresses of their
-//! own; [`upstream`] are the scripted servers behind them, which do what a request asks for and note who
-//! came when. Cases run in parallel. What differs on purpose is in [`differences`], with reasons.
+//! A [`case`] is a configuration in Envoy's JSON format plus a script of requests. [`proxy`] starts a stock Envoy and
+//! the Trireme proxy, each subscribed to its own in-process ADS server and bound to its own loopback addresses.
+//! [`upstream`] provides scripted servers that behave as each request specifies and record what they receive. Cases run
+//! in parallel. Deliberate differences and their reasons are listed in [`differences`].
 
 #![forbid(unsafe_code)]
 

@@ -1,30 +1,30 @@
-//! Loopback addresses, so that no two cases and no two runs meet.
+//! Allocates loopback addresses so that cases and concurrent test runs do not collide.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
-/// Where the proxies listen for a case.
+/// Port on which the proxies listen for a case.
 const LISTENER_PORT: u16 = 8000;
-/// The first of the scripted servers.
+/// Port of the first scripted upstream.
 const HOST_PORT: u16 = 9001;
-/// Nothing listens here.
+/// A port with no listener.
 const DEAD_PORT: u16 = 9900;
 
-/// The addresses of one case for one proxy. The servers are the same for both proxies, as what a hash
-/// picks depends on addresses.
+/// The resource names and addresses of one case for one proxy. Both proxies share the same upstreams, because
+/// consistent hashing depends on their addresses.
 #[derive(Clone, Debug)]
 pub struct CaseScope {
-    /// Begins the names of all its resources.
+    /// Prefix of the names of all of the case's resources.
     pub name: String,
-    /// `envoy` or `trireme`.
+    /// The proxy under test: `envoy` or `trireme`.
     pub side: &'static str,
     pub listener: SocketAddr,
     pub hosts: Vec<SocketAddr>,
     pub unreachable: SocketAddr,
-    /// What the proxy writes its access log to.
+    /// Path of the proxy's access log.
     pub access_log: String,
 }
 
-/// An octet of its own for each run: 127/8 is all this machine's.
+/// Returns this run's second octet within 127.0.0.0/8, derived from the process ID.
 fn network() -> u8 {
     let pid = std::process::id() % 120;
     64 + u8::try_from(pid).unwrap_or(0)
@@ -38,12 +38,12 @@ fn address(block: u8, number: usize, port: u16) -> SocketAddr {
     SocketAddr::from((ip, port))
 }
 
-/// The address of a service of the run itself, such as a proxy's admin page.
+/// Returns the address of a per-run service, such as a proxy's admin endpoint.
 pub fn service(number: usize, port: u16) -> SocketAddr {
     address(0, number, port)
 }
 
-/// Where a proxy asks for names.
+/// Returns the address of the DNS server that a proxy uses.
 pub fn name_server(side: &str) -> SocketAddr {
     service(usize::from(side != "envoy"), 53)
 }
@@ -68,7 +68,7 @@ impl CaseScope {
         }
     }
 
-    /// The full name of one of the case's clusters.
+    /// Returns the full name of one of the case's clusters.
     pub fn cluster(&self, name: &str) -> String {
         format!("{}_{name}", self.name)
     }

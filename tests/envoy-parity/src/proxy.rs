@@ -1,4 +1,4 @@
-//! The two proxies, each a process subscribed to an ADS server of its own in this one.
+//! Runs Envoy and the Trireme proxy as child processes, each subscribed to its own in-process ADS server.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -29,13 +29,13 @@ use crate::transcode;
 
 const ADS_PORT: u16 = 7001;
 const ADMIN_PORT: u16 = 7002;
-/// A proxy on a loaded machine with some hundred listeners.
+/// Startup timeout. It allows for a few hundred listeners on a loaded machine.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// A line reaches the access log within the proxies' flush intervals, a second at most.
+/// Timeout for a line to appear in the access log. The proxies flush at least once a second.
 const LOG_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Where a stock Envoy is: `TRIREME_ENVOY`, or where `scripts/peers.sh` puts it.
+/// Returns the path of a stock Envoy: `TRIREME_ENVOY`, or the location where `scripts/peers.sh` installs it.
 pub fn envoy_binary() -> Result<PathBuf> {
     if let Some(path) = std::env::var_os("TRIREME_ENVOY") {
         return Ok(PathBuf::from(path));
@@ -56,7 +56,7 @@ pub fn envoy_binary() -> Result<PathBuf> {
     Ok(binary)
 }
 
-/// Our proxy: `TRIREME_PROXY`, or beside this test's own program.
+/// Returns the path of the Trireme proxy: `TRIREME_PROXY`, or the binary in this test's target directory.
 pub fn trireme_binary() -> Result<PathBuf> {
     if let Some(path) = std::env::var_os("TRIREME_PROXY") {
         return Ok(PathBuf::from(path));
@@ -75,7 +75,7 @@ pub fn trireme_binary() -> Result<PathBuf> {
     Ok(path)
 }
 
-/// Where a proxy writes a line for each request of every case.
+/// Returns the path of a proxy's access log, which all cases share.
 pub fn access_log(side: &str, scratch: &Path) -> PathBuf {
     scratch.join(format!("{side}.access"))
 }
@@ -90,7 +90,7 @@ pub struct Proxy {
     _ads: AdsGuard,
 }
 
-/// Ends the ADS server with the proxy.
+/// Guard that stops the ADS server when the proxy is dropped.
 struct AdsGuard(CancellationToken);
 
 impl Drop for AdsGuard {
@@ -100,7 +100,7 @@ impl Drop for AdsGuard {
 }
 
 impl Proxy {
-    /// Starts one with the resources of all cases; its files lie below `scratch`.
+    /// Starts a proxy with the resources of all cases. Its files are stored under `scratch`.
     pub async fn start(side: &'static str, resources: &Resources, scratch: &Path) -> Result<Proxy> {
         let number = usize::from(side != "envoy");
         let ads = loopback::service(number, ADS_PORT);
@@ -131,10 +131,10 @@ impl Proxy {
         Ok(proxy)
     }
 
-    /// Tells the proxy of changed routes, endpoints and secrets; what they are called stays.
+    /// Pushes new versions of existing routes, endpoints and secrets to the proxy.
     ///
     /// # Errors
-    /// When one of them cannot be said in Envoy's messages.
+    /// Fails if a resource cannot be converted to Envoy's protobuf messages.
     pub fn change(&self, resources: &Resources) -> Result<()> {
         for (kind, list) in [
             (Kind::Endpoint, &resources.endpoints),
@@ -149,7 +149,7 @@ impl Proxy {
         Ok(())
     }
 
-    /// Waits until every listener takes connections.
+    /// Waits until every listener accepts connections.
     pub async fn ready(&self, listeners: &[SocketAddr], scratch: &Path) -> Result<()> {
         let begin = Instant::now();
         for listener in listeners {
@@ -170,7 +170,8 @@ impl Proxy {
         Ok(())
     }
 
-    /// Counters and gauges whose names begin so; those that never counted are left out, which spares Envoy much.
+    /// Returns the counters and gauges whose names start with `prefix`. Unused ones are omitted, which saves Envoy a
+    /// lot of work.
     pub async fn statistics(&self, prefix: &str) -> Result<BTreeMap<String, u64>> {
         let request =
             Request::get(&format!("/stats?usedonly&filter={prefix}")).header("connection", "close");
@@ -189,7 +190,7 @@ impl Proxy {
             .collect())
     }
 
-    /// The access log's line of a request; `KEY no line` where none comes.
+    /// Returns a request's access log line, or `KEY no line` if none appears in time.
     pub async fn log_line(&self, key: &str) -> Result<String> {
         let begin = Instant::now();
         loop {
@@ -204,11 +205,11 @@ impl Proxy {
     }
 }
 
-/// The access log of all cases, as far as it has been read.
+/// The part of the shared access log that has been read so far.
 struct Log {
     path: PathBuf,
     read_bytes: u64,
-    /// The beginning of a line whose end is not written yet.
+    /// An incomplete last line.
     rest: String,
     lines: BTreeMap<String, String>,
 }
@@ -340,7 +341,7 @@ fn envoy(ads: SocketAddr, admin: SocketAddr, scratch: &Path) -> Result<Command> 
     Ok(command)
 }
 
-/// Runs a program with a `resolv.conf` of its own.
+/// Builds a command that runs a binary with its own `resolv.conf`.
 fn with_name_server(binary: &Path, side: &str, scratch: &Path) -> Result<Command> {
     let file = scratch.join(format!("{side}.resolv.conf"));
     let server = loopback::name_server(side).ip();

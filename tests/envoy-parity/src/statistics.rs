@@ -1,12 +1,13 @@
-//! Whether two proxies draw from the same lot.
+//! Chi-squared tests of whether samples come from the same distribution.
 
 use std::collections::BTreeMap;
 
-/// A false alarm once in ten thousand: with a few dozen such cases a run, one in hundreds of runs.
+/// Normal quantile for a false-positive rate of 1 in 10,000. With a few dozen such cases per run, one run in hundreds
+/// is affected.
 const NORMAL_QUANTILE: f64 = 3.719;
 
-/// The value that chi-squared with `freedom` degrees exceeds once in ten thousand (Wilson and Hilferty's
-/// approximation, Proceedings of the National Academy of Sciences 17, 1931).
+/// Returns the chi-squared critical value at p = 0.0001 for `freedom` degrees of freedom, using the Wilson-Hilferty
+/// approximation (Proceedings of the National Academy of Sciences 17, 1931).
 pub fn chi_squared_limit(freedom: usize) -> f64 {
     #[expect(clippy::cast_precision_loss, reason = "there are only a few classes")]
     let freedom = freedom.max(1) as f64;
@@ -14,7 +15,7 @@ pub fn chi_squared_limit(freedom: usize) -> f64 {
     freedom * (1.0 - spread + NORMAL_QUANTILE * spread.sqrt()).powi(3)
 }
 
-/// Pearson's statistic for two samples of counts being of one distribution, and its degrees of freedom.
+/// Returns Pearson's statistic for two samples having the same distribution, and its degrees of freedom.
 pub fn two_samples(one: &BTreeMap<String, u64>, other: &BTreeMap<String, u64>) -> (f64, usize) {
     #[expect(clippy::cast_precision_loss, reason = "counts of a few thousand")]
     let number = |count: u64| count as f64;
@@ -38,7 +39,7 @@ pub fn two_samples(one: &BTreeMap<String, u64>, other: &BTreeMap<String, u64>) -
     (statistic, classes.len().saturating_sub(1))
 }
 
-/// Pearson's statistic for one sample against shares that add up to one.
+/// Returns Pearson's statistic for one sample against expected proportions that sum to 1, and its degrees of freedom.
 pub fn one_sample(sample: &BTreeMap<String, u64>, shares: &[(&str, f64)]) -> (f64, usize) {
     #[expect(clippy::cast_precision_loss, reason = "counts of a few thousand")]
     let all = sample.values().sum::<u64>() as f64;

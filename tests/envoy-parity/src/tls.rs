@@ -1,4 +1,4 @@
-//! An authority of this run, certificates of its, and both ends of TLS.
+//! A per-run test CA, its certificate, and TLS client and server helpers.
 
 use std::sync::{Arc, OnceLock};
 
@@ -9,10 +9,10 @@ use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-/// What the certificates are for.
+/// DNS names in the test certificate.
 const NAMES: &[&str] = &["a.oracle.test", "b.oracle.test", "oracle.test"];
 
-/// The run's authority and its one certificate, in PEM.
+/// A test CA and the one certificate that it has issued.
 pub struct Identity {
     pub ca_pem: String,
     pub certificate_pem: String,
@@ -23,12 +23,12 @@ pub struct Identity {
     ca: rustls::pki_types::CertificateDer<'static>,
 }
 
-/// Another authority with its certificate.
+/// Generates a new CA and certificate.
 pub fn generate() -> Result<Identity> {
-    // Another part of the process may have chosen it already; it is the same one.
+    // Ignore the error if another thread has already installed the same provider.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let ca_key = rcgen::KeyPair::generate()?;
-    // One whose name is also the certificate's would make that one look as if it had signed itself.
+    // Give the CA its own name. With the same name as the certificate, the certificate would look self-signed.
     let mut parameters = rcgen::CertificateParams::new(Vec::new())?;
     let name = &mut parameters.distinguished_name;
     name.push(rcgen::DnType::CommonName, "the oracle's authority");
@@ -49,19 +49,19 @@ pub fn generate() -> Result<Identity> {
     })
 }
 
-/// The same for the whole run.
+/// Returns the CA and certificate that the whole run shares.
 ///
 /// # Panics
-/// When a key cannot be made.
+/// Panics if key generation fails.
 pub fn identity() -> &'static Identity {
     static IDENTITY: OnceLock<Identity> = OnceLock::new();
     IDENTITY.get_or_init(|| generate().expect("certificates"))
 }
 
-/// An authority that has signed nothing, in PEM.
+/// Returns the PEM certificate of a CA that has signed nothing in use.
 ///
 /// # Errors
-/// When a key cannot be made.
+/// Fails if key generation fails.
 pub fn untrusted_ca() -> Result<String> {
     Ok(generate()?.ca_pem)
 }
@@ -70,7 +70,7 @@ fn protocols(names: &[&str]) -> Vec<Vec<u8>> {
     names.iter().map(|name| name.as_bytes().to_vec()).collect()
 }
 
-/// A server that takes a client's certificate of the run's authority, or none.
+/// Returns a TLS acceptor that accepts a client certificate from the test CA, or none.
 pub fn acceptor(alpn: &[&str]) -> Result<TlsAcceptor> {
     let identity = identity();
     let key = PrivateKeyDer::try_from(identity.key.clone()).map_err(anyhow::Error::msg)?;
@@ -84,10 +84,10 @@ pub fn acceptor(alpn: &[&str]) -> Result<TlsAcceptor> {
     Ok(TlsAcceptor::from(Arc::new(config)))
 }
 
-/// Connects as a client that trusts the run's authority.
+/// Connects as a client that trusts the test CA.
 ///
 /// # Errors
-/// When the connection or the handshake fails.
+/// Fails if the connection or the handshake fails.
 pub async fn connect(
     to: std::net::SocketAddr,
     name: &str,
@@ -96,10 +96,10 @@ pub async fn connect(
     connect_as(to, name, alpn, false).await
 }
 
-/// The same; with `shows` the client has the run's certificate.
+/// Like [`connect`]. With `present_cert`, the client presents the test certificate.
 ///
 /// # Errors
-/// When the connection or the handshake fails.
+/// Fails if the connection or the handshake fails.
 pub async fn connect_as(
     to: std::net::SocketAddr,
     name: &str,

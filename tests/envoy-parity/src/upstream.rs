@@ -1,12 +1,12 @@
-//! Scripted servers: what they do stands in the request, and they note who came when.
+//! Scripted upstream servers. Each request specifies how the server responds, and the servers record every request.
 //!
-//! A request's `x-plan` names for each host, or for all (`*`), what to do with the first, second, … request
-//! of the same `x-key`; the last goes on: `0=503,200;*=reset`. An action is a status, `reset`, `close`
-//! (without an answer), `half` (of a body, then close), `204-long` (with a body that it must not have) or `hang`, and may add `+after:MS` and headers
-//! (`503+retry-after:1`).
+//! The `x-plan` header lists, for each host or for all (`*`), the actions for the first, second and later requests with
+//! the same `x-key`. The last action repeats: `0=503,200;*=reset`. An action is a status, `reset`, `close` (without a
+//! response), `half` (a truncated body, then close), `204-long` (a 204 with a forbidden body) or `hang`. It may add a
+//! delay (`+after:MS`) and headers (`503+retry-after:1`).
 //!
-//! What speaks TLS or HTTP/2 is served by hyper (`http2`); HTTP/1.1 in the clear byte by byte, also
-//! behind a header of the PROXY protocol (`announcement`).
+//! TLS and HTTP/2 are served by hyper (`http2`). Plaintext HTTP/1.1 is served byte by byte, optionally after a PROXY
+//! protocol header (`proxy_protocol`).
 
 mod http2;
 mod proxy_protocol;
@@ -25,16 +25,16 @@ use tokio::time::Instant;
 
 use crate::client::{Head, read_body, read_head};
 
-/// A hanging server gives up, so that no test leaves one behind.
+/// Maximum duration of the `hang` action, so that no task outlives its test.
 const MAX_HANG_DURATION: Duration = Duration::from_secs(60);
 
-/// One request that reached a server.
+/// One request that reached an upstream.
 #[derive(Clone, Debug)]
 pub struct Attempt {
     pub key: String,
     pub host: usize,
     pub at: Instant,
-    /// Request line, headers and body.
+    /// The request line, headers and body as received.
     pub request: Value,
 }
 
@@ -44,14 +44,14 @@ struct State {
     counts: BTreeMap<(String, String), usize>,
 }
 
-/// The servers of one case.
+/// The upstream servers of one case.
 #[derive(Clone, Default)]
 pub struct Upstreams {
     state: Arc<Mutex<State>>,
 }
 
 impl Upstreams {
-    /// Serves on all of these until the runtime ends.
+    /// Starts a server on each address. The servers run until the runtime shuts down.
     pub async fn start(hosts: &[SocketAddr]) -> Result<Upstreams> {
         let upstreams = Upstreams::default();
         for (number, at) in hosts.iter().enumerate() {
@@ -63,7 +63,7 @@ impl Upstreams {
                 while let Ok((stream, _)) = listener.accept().await {
                     let upstreams = upstreams.clone();
                     tokio::spawn(async move {
-                        // A proxy that goes away is part of many cases.
+                        // Ignore errors, because many cases involve the proxy disconnecting.
                         let _ = upstreams.connection(stream, number).await;
                     });
                 }
@@ -72,7 +72,7 @@ impl Upstreams {
         Ok(upstreams)
     }
 
-    /// Every attempt whose key begins so, in the order in which they came.
+    /// Returns the attempts whose key starts with `key`, in order of arrival.
     pub fn attempts(&self, key: &str) -> Vec<Attempt> {
         let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let has_key = |attempt: &&Attempt| attempt.key.starts_with(key);
@@ -128,7 +128,7 @@ impl Upstreams {
         self.plan(key, head.get("x-plan").unwrap_or_default(), host, request)
     }
 
-    /// Notes a request, and says what the plan has for it.
+    /// Records a request and returns the action that its plan specifies.
     fn plan(&self, key: &str, plan: &str, host: usize, request: Value) -> String {
         let key = key.to_owned();
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
@@ -154,12 +154,13 @@ impl Upstreams {
     }
 }
 
-/// What a connection begins with, as far as it tells protocols apart.
+/// Peeks at enough of a connection's first bytes to identify its protocol.
 async fn first_bytes(stream: &TcpStream) -> Result<[u8; 3]> {
     let mut first = [0; 3];
     loop {
         let count = stream.peek(&mut first).await?;
-        // TLS and HTTP/1.1 are told by one byte, but for a method that begins as HTTP/2 does.
+        // One byte is enough unless it is `P`, which starts the HTTP/2 preface, the PROXY header and some HTTP/1.1
+        // methods.
         if count == 0 || count == first.len() || first[0] != b'P' {
             return Ok(first);
         }
@@ -168,7 +169,7 @@ async fn first_bytes(stream: &TcpStream) -> Result<[u8; 3]> {
     }
 }
 
-/// Carries an action out; false when the connection is over.
+/// Performs an action. Returns false if the connection must be closed.
 async fn perform(stream: &mut TcpStream, head: &Head, host: usize, action: &str) -> Result<bool> {
     let mut parts = action.split('+');
     let kind = parts.next().unwrap_or("200");
@@ -183,7 +184,7 @@ async fn perform(stream: &mut TcpStream, head: &Head, host: usize, action: &str)
     }
     match kind {
         "reset" => {
-            // Closing with nothing to linger for sends a reset.
+            // Closing with a linger time of 0 sends a TCP reset.
             nix::sys::socket::setsockopt(
                 stream,
                 nix::sys::socket::sockopt::Linger,
@@ -229,7 +230,7 @@ async fn perform(stream: &mut TcpStream, head: &Head, host: usize, action: &str)
     Ok(true)
 }
 
-/// Accepts the other protocol and sends back what comes.
+/// Accepts a protocol upgrade and echoes all data.
 async fn upgraded(mut stream: TcpStream, head: &Head) -> Result<()> {
     let protocol = head.get("upgrade").unwrap_or_default();
     let text = format!(

@@ -1,7 +1,7 @@
-//! Runs every case against both proxies and prints what differed.
+//! Runs every case against Envoy and the Trireme proxy and prints the differences.
 //!
-//! `TRIREME_ORACLE=envoy` runs stock Envoy alone and checks what each case expects by itself;
-//! `TRIREME_ORACLE_CASES=text` keeps the cases whose names hold the text.
+//! `TRIREME_ORACLE=envoy` runs only stock Envoy and checks each case's own expectations. `TRIREME_ORACLE_CASES=text`
+//! runs only the cases whose names contain `text`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,13 +16,13 @@ use envoy_parity::proxy::{self, Proxy};
 use envoy_parity::upstream::Upstreams;
 use tokio::sync::Semaphore;
 
-/// Cases under way at once: enough to hide their waiting, few enough that times stay true on two cores.
+/// Number of concurrent cases: enough to overlap their waits, and few enough to keep timings accurate on two cores.
 const CONCURRENCY: usize = 12;
-/// Of one case, whatever it waits for.
+/// Timeout of one case on one proxy.
 const CASE_TIMEOUT: Duration = Duration::from_secs(90);
-/// Fewer would not be the oracle.
+/// Minimum number of cases. It guards against cases being dropped by accident.
 const MIN_CASES: usize = 120;
-/// Of those that judge tokens and access.
+/// Minimum number of JWT and RBAC cases.
 const MIN_AUTH_CASES: usize = 150;
 
 struct Outcome {
@@ -32,11 +32,11 @@ struct Outcome {
     duration: Duration,
 }
 
-/// The report's column.
+/// Index of the report column for failed cases.
 const FAILED_COLUMN: usize = 2;
 
 impl Outcome {
-    /// The report's column, and a word.
+    /// Returns the outcome's report column and label.
     fn verdict(&self) -> (usize, &'static str) {
         match (&self.result, differences::find(self.group, &self.name)) {
             (Ok(()), None) => (0, "same"),
@@ -86,7 +86,8 @@ fn proxy_matches_envoy() -> Result<()> {
     let (failed_once, mut outcomes): (Vec<_>, Vec<_>) = round(cases, sides)?
         .into_iter()
         .partition(|outcome| outcome.verdict().0 == FAILED_COLUMN);
-    // What times and chance decide can go astray beside so many others, on a busy machine. What is wrong is so again.
+    // Cases that depend on timing or randomness can fail under load, so rerun the failed ones on their own. Real
+    // differences fail again.
     if !failed_once.is_empty() {
         println!("\nrerunning the failed cases on their own, with new proxies:");
         let mut cases = envoy_parity::cases::all();
@@ -108,7 +109,7 @@ fn full_name(group: &str, name: &str) -> String {
     format!("{group}/{name}")
 }
 
-/// Runs cases against newly started proxies; nothing of them is left after it.
+/// Runs cases against newly started proxies, which are stopped afterwards.
 fn round(cases: Vec<Case>, sides: &[&'static str]) -> Result<Vec<Outcome>> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
@@ -199,7 +200,7 @@ fn scope_for(
     CaseScope::new(&name, number, case.hosts, side, log.display().to_string())
 }
 
-/// Both sides one after the other, so that neither takes the other's time.
+/// Runs a case on one proxy after the other, so that they do not affect each other's timings.
 async fn run(case: &Case, fixtures: Vec<Fixture>) -> Result<()> {
     let mut observed: Vec<Observation> = Vec::new();
     for fixture in fixtures {

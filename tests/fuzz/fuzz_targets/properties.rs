@@ -1,4 +1,4 @@
-//! The property that the environment names, for any bytes.
+//! Fuzz target that runs the property named by `TRIREME_PROPERTY` on arbitrary bytes.
 #![no_main]
 
 use std::sync::LazyLock;

@@ -13,7 +13,7 @@ use trireme_client::{
 };
 use trireme_model::kinds::CONFIG_MAP;
 
-/// What a configuration of kubectl has as Base64.
+/// Decodes a base64-encoded PEM field of a kubeconfig.
 fn pem(part: &Value, field: &str) -> Result<String> {
     let text = part[field].as_str();
     let text = text.with_context(|| format!("kubeconfig has no {field} field"))?;
@@ -56,7 +56,7 @@ async fn main() -> Result<()> {
     let applied = client.apply(CONFIG_MAP, &colours, &options).await?;
     println!("applied: {}", applied["data"]);
 
-    // Refusals are Kubernetes' own.
+    // Errors carry a standard Kubernetes `Status`.
     match client.create(CONFIG_MAP, "default", &colours).await {
         Err(error) => match error.status() {
             Some(status) => println!("refused: {}: {}", status.reason, status.message),

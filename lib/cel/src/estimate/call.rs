@@ -1,4 +1,4 @@
-//! The most that a call can cost, by what it does.
+//! Static cost estimates for function calls.
 
 use super::size::Range;
 use super::{CostEstimator, EntrySize};
@@ -8,12 +8,12 @@ use crate::runtime_cost::{LIST_CREATE_COST, REGEX_COST, STRING_TRAVERSAL_COST};
 use crate::shape::ShapeKind;
 use crate::types::Type;
 
-/// Length of the longest pattern that a format has.
+/// Length of the longest regular expression that a named format uses.
 const MAX_FORMAT_REGEX_LEN: f64 = 128.0;
-/// Bytes of an address.
+/// Size of an IP address in bytes.
 const IP_ADDRESS_SIZE: Range = Range { min: 4, max: 16 };
 
-/// What a call costs beside its arguments, and how large its result is if that is known.
+/// Cost of a call excluding its arguments, and the size of its result if known.
 type CallEstimate = (Range, Option<Range>);
 
 impl CostEstimator<'_> {
@@ -32,7 +32,7 @@ impl CostEstimator<'_> {
         let mut result: Option<Range> = None;
         for overload in &call.overloads {
             let (own, size) = match (call.name.as_str(), costs.as_slice()) {
-                // One operand may be enough.
+                // Short-circuit evaluation may skip the second operand.
                 ("_&&_" | "_||_", [one, other]) => {
                     let min = one.min;
                     (
@@ -68,7 +68,7 @@ impl CostEstimator<'_> {
         target_cost.plus(cost.or_zero())
     }
 
-    /// The sizes of what a condition chooses from.
+    /// Returns the union of the sizes of the two branches of a conditional.
     fn conditional_size(&mut self, of: &Expression, call: &Call) -> Option<Range> {
         let [_, yes, no] = call.arguments.as_slice() else {
             return None;
@@ -82,7 +82,7 @@ impl CostEstimator<'_> {
         Some(self.entry(one)?.union(self.entry(other)?))
     }
 
-    /// What stands at an index: a part of the data, if the list or map is one.
+    /// Returns the element size of an index operation, and propagates the schema if the list or map is input data.
     fn indexed(&mut self, of: &Expression, arguments: &[Expression]) -> Option<Range> {
         let within = arguments.first()?;
         let size = self.entry(within).map(|entry| entry.value);
@@ -95,7 +95,7 @@ impl CostEstimator<'_> {
         size
     }
 
-    /// The size of the items of a list.
+    /// Returns the size of the items of a list.
     fn item(&self, list: &Expression) -> Range {
         match self.node(list).shape.as_deref().map(|shape| &shape.kind) {
             Some(ShapeKind::List(items, _)) => Range::up_to(items.max_elements),
@@ -115,7 +115,7 @@ impl CostEstimator<'_> {
         let text_second = takes(1, &Type::String);
         match call.name.as_str() {
             "_+_" => self.estimate_add(of, arguments, overload),
-            // Values of the libraries are compared at once, however they were written.
+            // Values of library types are compared in constant time, regardless of the length of their source string.
             "_==_" if matches!(self.type_of(&arguments[0]), Type::Named(_)) => (Range::ONE, None),
             "_==_" | "_!=_" | "_<_" | "_<=_" | "_>_" | "_>=_" => {
                 let compared = matches!(call.name.as_str(), "_==_" | "_!=_")
@@ -256,7 +256,7 @@ impl CostEstimator<'_> {
         }
     }
 
-    /// Texts and lists one behind the other.
+    /// Estimates the `+` operator, which concatenates strings, bytes and lists.
     fn estimate_add(
         &mut self,
         of: &Expression,
@@ -284,19 +284,19 @@ impl CostEstimator<'_> {
     }
 }
 
-/// A text beside a pattern. An empty text still costs something.
+/// Returns the cost of matching a string against a regular expression. An empty string has a nonzero cost.
 fn regex_match_cost(text: Range, pattern: Range) -> Range {
     let text = text.plus(Range::ONE).factor(STRING_TRAVERSAL_COST);
     text.times(pattern.factor(REGEX_COST))
 }
 
-/// A function that makes a list.
+/// Estimates a function that creates a list.
 fn list_creation_cost(items: Range, each: f64) -> CallEstimate {
     let cost = items.factor(each).plus(Range::of(1 + LIST_CREATE_COST));
     (cost, Some(items))
 }
 
-/// What comparing two items costs, both ways.
+/// Returns the cost of comparing two items in both directions.
 fn comparison_cost(overload: &Overload, argument: usize) -> f64 {
     match overload.arguments.get(argument) {
         Some(Type::List(of)) if matches!(**of, Type::String | Type::Bytes) => {
@@ -306,7 +306,7 @@ fn comparison_cost(overload: &Overload, argument: usize) -> f64 {
     }
 }
 
-/// A number that is written in the expression.
+/// Returns the value of an integer literal, with negative values clamped to 0.
 fn int_literal(of: &Expression) -> Option<u64> {
     match of.node {
         Node::Constant(Constant::Int(number)) => Some(u64::try_from(number).unwrap_or(0)),
@@ -314,10 +314,11 @@ fn int_literal(of: &Expression) -> Option<u64> {
     }
 }
 
-/// The size of a text whose parts are replaced: at most by the longest text as often as the shortest part fits.
+/// Returns the size of the result of `replace`. In the worst case, the shortest search string matches as often as it
+/// fits and each match becomes the longest replacement.
 fn replace_result_size(text: Range, old: Range, new: Range) -> Range {
     let side = |text: u64, old: u64, keeps: bool| match old {
-        // Nothing is found around every character.
+        // The empty string matches before and after every character.
         0 => (text.saturating_add(1), text),
         _ if keeps => (0, text),
         _ => (text.div_ceil(old), 0),

@@ -1,4 +1,4 @@
-//! Sizes and costs between a least and a most.
+//! Ranges of sizes and costs, with saturating arithmetic.
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Range {
@@ -9,7 +9,7 @@ pub struct Range {
 impl Range {
     pub const ZERO: Range = Range::of(0);
     pub const ONE: Range = Range::of(1);
-    /// Of which nothing is known.
+    /// An unknown size.
     pub const ANY: Range = Range::up_to(u64::MAX);
 
     pub const fn of(size: u64) -> Range {
@@ -23,7 +23,7 @@ impl Range {
         Range { min: 0, max }
     }
 
-    /// What any union begins with.
+    /// Returns the empty range, which is the identity element of `union`.
     pub const fn none() -> Range {
         Range {
             min: u64::MAX,
@@ -31,7 +31,7 @@ impl Range {
         }
     }
 
-    /// The union of nothing is nothing.
+    /// Converts the empty range to zero.
     pub fn or_zero(self) -> Range {
         if self == Range::none() {
             Range::ZERO
@@ -61,9 +61,9 @@ impl Range {
         }
     }
 
-    /// Times a factor, rounded up.
+    /// Multiplies by a factor, rounding up.
     pub fn factor(self, each: f64) -> Range {
-        // A conversion stops at the largest number.
+        // The float-to-integer cast saturates.
         let times = |size: u64| (size as f64 * each).ceil() as u64;
         Range {
             min: times(self.min),

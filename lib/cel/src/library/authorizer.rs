@@ -1,4 +1,4 @@
-//! Who may do what: the variable `authorizer`, and what is asked through it step by step.
+//! The Kubernetes CEL authorizer library: the `authorizer` variable and its builder-style authorization checks.
 
 use std::fmt::Debug;
 use std::rc::Rc;
@@ -10,18 +10,18 @@ use crate::expression::Call;
 use crate::meter::{EvalError, Meter};
 use crate::value::{EvalResult, Value};
 
-/// Who decides.
+/// Makes the authorization decisions for `authorizer` checks.
 pub trait CelAuthorizer: Debug {
-    /// Whether it is allowed, and why.
+    /// Returns whether the request is allowed, and the reason.
     fn decide(&self, attributes: &CheckAttributes) -> (bool, String);
 }
 
-/// What somebody wants to do.
+/// Attributes of the request to authorize.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CheckAttributes {
-    /// Namespace and name of a service account, where it is not about who sent the request.
+    /// Namespace and name of the service account to check. If unset, the check applies to the requesting user.
     pub account: Option<(String, String)>,
-    /// Set for paths that are no resources; of the fields below only the verb counts then.
+    /// Set for non-resource requests, which use only `verb` of the fields below.
     pub path: Option<String>,
     pub group: String,
     pub resource: String,
@@ -33,7 +33,7 @@ pub struct CheckAttributes {
     pub verb: String,
 }
 
-/// A question as far as it has been put.
+/// An authorization check under construction, or its decision.
 #[derive(Clone, Debug)]
 pub struct AuthzCheck<'a> {
     authorizer: &'a dyn CelAuthorizer,
@@ -51,12 +51,12 @@ enum Stage {
 }
 
 impl<'a> AuthzCheck<'a> {
-    /// `authorizer`.
+    /// Returns the value of the `authorizer` variable.
     pub fn root(authorizer: &'a dyn CelAuthorizer) -> Value<'a> {
         AuthzCheck::new_value(authorizer, CheckAttributes::default(), Stage::Authorizer)
     }
 
-    /// `authorizer.requestResource`: everything is said but the verb.
+    /// Returns the value of `authorizer.requestResource`: a resource check with all attributes set except the verb.
     pub fn for_resource(
         authorizer: &'a dyn CelAuthorizer,
         attributes: CheckAttributes,
@@ -140,7 +140,7 @@ pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, _: &Meter) -> EvalResult<'a>
         }
         (Stage::Decided { allowed, .. }, "allowed", []) => return Ok(Value::Bool(*allowed)),
         (Stage::Decided { reason, .. }, "reason", []) => return Ok(Value::text(reason.as_str())),
-        // A decision here never fails.
+        // Authorization never returns an error in this implementation.
         (Stage::Decided { .. }, "errored", []) => return Ok(Value::Bool(false)),
         (Stage::Decided { .. }, "error", []) => return Ok(Value::text("")),
         _ => return no_such_overload(call, &values),

@@ -1,4 +1,4 @@
-//! Numbers, truth values and bytes out of other values.
+//! CEL type conversions to `int`, `uint`, `double`, `bool` and `bytes`.
 
 use super::no_such_overload;
 use crate::expression::Call;
@@ -39,7 +39,7 @@ pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, _: &Meter) -> EvalResult<'a>
         ("int", Value::Timestamp(time)) => Value::Int(time.as_second()),
         ("int", Value::Uint(number)) => Value::Int(i64::try_from(*number).map_err(|_| overflow())?),
         ("int", Value::Double(number)) => {
-            // The bounds themselves cannot be written exactly.
+            // A double cannot represent `i64::MAX` exactly, so both bounds are excluded.
             if !(number.is_finite() && number.abs() < i64::MAX as f64) {
                 return Err(overflow());
             }

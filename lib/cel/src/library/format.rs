@@ -1,4 +1,4 @@
-//! `"%s has %d".format([...])`: values put into a text.
+//! The CEL string function `format`, as in `"%s has %d".format([...])`.
 
 use std::fmt::Write;
 
@@ -8,9 +8,9 @@ use crate::meter::{EvalError, Meter};
 use crate::types::Type;
 use crate::value::{EvalResult, Value};
 
-/// Digits behind the point where none are asked for.
+/// Default number of decimal places.
 const PRECISION: usize = 6;
-/// Most digits behind the point: more than a number has.
+/// Maximum number of decimal places, which is more than any double has.
 const MAX_PRECISION: usize = 400;
 
 pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, meter: &Meter) -> EvalResult<'a> {
@@ -44,7 +44,7 @@ pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, meter: &Meter) -> EvalResult
     Ok(Value::text(out))
 }
 
-/// What is wrong with a template for values of these types, as far as that is known before there are any.
+/// Validates a format string against the argument types at compile time, as far as the types allow.
 pub fn validate_format_string(template: &str, types: &[Type]) -> Result<(), EvalError> {
     let mut types = types.iter();
     let mut rest = template;
@@ -77,7 +77,7 @@ pub fn validate_format_string(template: &str, types: &[Type]) -> Result<(), Eval
     }
 }
 
-/// `.3` before a verb.
+/// Parses the optional precision, such as `.3`, that precedes a verb. Returns it and the remaining input.
 fn precision(text: &str) -> Result<(usize, &str), EvalError> {
     let Some(after) = text.strip_prefix('.') else {
         return Ok((PRECISION, text));
@@ -157,13 +157,13 @@ fn signed(number: i64, show: impl Fn(u64) -> String) -> String {
 
 fn hexadecimal(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |mut out, byte| {
-        // Writing to a text cannot fail.
+        // Writing to a `String` cannot fail.
         let _ = write!(out, "{byte:02x}");
         out
     })
 }
 
-/// With a comma before each three digits of the whole part.
+/// Inserts thousands separators into the integer part of a formatted number.
 fn group_thousands(formatted: &str) -> String {
     let (sign, size) = match formatted.strip_prefix('-') {
         Some(size) => ("-", size),
@@ -185,7 +185,7 @@ fn group_thousands(formatted: &str) -> String {
     out
 }
 
-/// `1.052033 × 10⁰³`
+/// Formats a number in scientific notation, such as `1.052033 × 10⁰³`.
 fn scientific(number: f64, precision: usize) -> String {
     if !number.is_finite() {
         return group_thousands(&format!("{number}"));
@@ -230,9 +230,9 @@ fn plain(value: &Value<'_>, meter: &Meter) -> Result<String, EvalError> {
     }
 }
 
-/// A value within a list or map, as an expression would write it.
+/// Formats an element of a list or map as a CEL literal.
 fn literal(value: &Value<'_>, meter: &Meter) -> Result<String, EvalError> {
-    // Lists can share their items, so a cheap value can print as an exponentially long text.
+    // Lists can share their items, so a cheap value can format to an exponentially long string.
     meter.allocate_items(1)?;
     let formatted = plain(value, meter)?;
     meter.allocate(formatted.len())?;

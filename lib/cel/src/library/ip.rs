@@ -1,4 +1,4 @@
-//! Addresses of hosts and networks.
+//! The Kubernetes CEL libraries for IP addresses and CIDRs.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -8,7 +8,7 @@ use crate::expression::Call;
 use crate::meter::{EvalError, Meter};
 use crate::value::{EvalResult, Value};
 
-/// A network: an address within it, and how many of its first bits all its addresses share.
+/// A CIDR: an IP address and a prefix length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Cidr {
     pub address: IpAddr,
@@ -63,7 +63,7 @@ impl Cidr {
     }
 }
 
-/// An address, in the words of Go's `netip` where it is none.
+/// Parses an IP address. The error messages match those of Kubernetes and Go's `netip`.
 fn parse(text: &str) -> Result<IpAddr, String> {
     if text.contains('%') {
         return Err(format!(
@@ -124,7 +124,7 @@ pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, _: &Meter) -> EvalResult<'a>
     })
 }
 
-/// What an address tells of itself.
+/// Evaluates a method of `net.IP` that takes no arguments. Returns `None` for an unknown method.
 fn ip_property<'a>(name: &str, address: IpAddr) -> Option<Value<'a>> {
     let link_local = match address {
         IpAddr::V4(address) => address.is_link_local(),

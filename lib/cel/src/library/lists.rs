@@ -1,4 +1,4 @@
-//! Lists and sets: their order, their parts, and what they have in common.
+//! The CEL list and set libraries: searching, sorting, slicing and set comparisons.
 
 use std::cmp::Ordering;
 use std::rc::Rc;
@@ -71,7 +71,7 @@ pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, meter: &Meter) -> EvalResult
     }
 }
 
-/// Functions of one list and nothing else.
+/// Implements the functions whose only argument is a list.
 fn run_unary<'a>(call: &Call, name: &str, list: &List<'a>, meter: &Meter) -> EvalResult<'a> {
     meter.allocate_items(list.len())?;
     let mut items = list.all()?;
@@ -186,11 +186,11 @@ fn flatten<'a>(
     Ok(())
 }
 
-/// Items in the order of what is beside them.
+/// Sorts `(item, key)` pairs by key and returns the items.
 fn sort_by_keys<'a>(mut keyed: Vec<(Value<'a>, Value<'a>)>) -> Result<Vec<Value<'a>>, EvalError> {
     if let [(_, first), rest @ ..] = keyed.as_slice() {
         for (_, key) in rest {
-            // Sorting needs an order of all, so that is settled before.
+            // Sorting requires a total order, so verify first that all keys are comparable.
             if key.type_name() != first.type_name() {
                 return Err(EvalError::error("list elements must have the same type"));
             }
@@ -210,7 +210,7 @@ fn contains_all<'a>(list: &List<'a>, subset: &List<'a>, meter: &Meter) -> Result
     Ok(true)
 }
 
-/// A map with one entry more, or with those of another map.
+/// Implements `cel.@mapInsert`: adds one entry, or all entries of another map, to a map.
 fn insert<'a>(call: &Call, mut values: Vec<Value<'a>>) -> EvalResult<'a> {
     if values.is_empty() || !matches!(values[0], Value::Map(Map::Owned(_))) {
         return no_such_overload(call, &values);

@@ -1,4 +1,4 @@
-//! Formats by their names: `format.dns1123Label().validate(name)`.
+//! The Kubernetes CEL format library, as in `format.dns1123Label().validate(name)`.
 
 use trireme_formats::{name, schema, uri};
 
@@ -10,13 +10,13 @@ use crate::value::{EvalResult, Value};
 #[derive(Debug)]
 pub struct NamedFormat {
     pub name: &'static str,
-    /// Why a text does not have the format.
+    /// Returns the validation errors of a string, or none if it has the format.
     validate: fn(&str) -> Vec<String>,
-    /// Length of the pattern that checking is charged as.
+    /// Equivalent regular expression length, which determines the cost of validation.
     pub regex_len: u64,
 }
 
-/// The beginning of a name, to which more is added.
+/// Validates a name prefix, such as `generateName`, which may end with a dash.
 fn validate_prefix(text: &str, rule: fn(&str) -> Vec<String>) -> Vec<String> {
     match text.strip_suffix('-') {
         Some(text) => rule(&format!("{text}a")),

@@ -1,4 +1,4 @@
-//! Arithmetic, comparisons, and looking things up.
+//! CEL operators: arithmetic, comparison, indexing and membership.
 
 use std::cmp::Ordering;
 
@@ -32,7 +32,7 @@ fn unary<'a>(call: &Call, value: Value<'a>) -> EvalResult<'a> {
     }
 }
 
-/// A result of whole numbers, which do not wrap around.
+/// Converts the result of checked integer arithmetic, where `None` is an overflow error.
 fn or_overflow(found: Option<Value<'_>>) -> EvalResult<'_> {
     found.ok_or_else(|| EvalError::error("integer overflow"))
 }
@@ -145,7 +145,7 @@ fn add<'a>(call: &Call, one: Value<'a>, other: Value<'a>, meter: &Meter) -> Eval
     }
 }
 
-/// What stands under a key or at an index, if there is something. What an optional does not hold has nothing in it.
+/// Returns the value at a map key or list index, if present. An empty optional contains nothing.
 pub fn find<'a>(of: &Value<'a>, key: &Value<'a>) -> Result<Option<Value<'a>>, EvalError> {
     match of {
         Value::Map(map) => map.find(key),
@@ -171,7 +171,7 @@ pub fn find<'a>(of: &Value<'a>, key: &Value<'a>) -> Result<Option<Value<'a>>, Ev
     }
 }
 
-/// As [`find`], where there has to be something.
+/// Returns the value at a map key or list index, or an error if it is absent. Indexing an optional returns an optional.
 pub fn index<'a>(of: &Value<'a>, key: &Value<'a>) -> EvalResult<'a> {
     let found = find(of, key)?.or_else(|| match of {
         Value::Map(map) => map.fallback(),
@@ -191,7 +191,7 @@ pub fn index<'a>(of: &Value<'a>, key: &Value<'a>) -> EvalResult<'a> {
     }
 }
 
-/// A value within an error.
+/// Formats a key or index for an error message.
 fn display_key(value: &Value<'_>) -> String {
     match value {
         Value::String(text) => String::from(&**text),

@@ -1,4 +1,4 @@
-//! Values that may not be there.
+//! The CEL optional types library.
 
 use std::rc::Rc;
 
@@ -46,7 +46,7 @@ pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, _: &Meter) -> EvalResult<'a>
     }
 }
 
-/// Whether a value is what a field holds before anybody sets it.
+/// Returns true if a value is the zero value of its type.
 fn is_zero(value: &Value<'_>) -> bool {
     match value {
         Value::Null | Value::Optional(None) => true,

@@ -1,4 +1,4 @@
-//! Amounts as Kubernetes writes them: `500m`, `2Gi`.
+//! The Kubernetes CEL quantity library, for values such as `500m` and `2Gi`.
 
 use trireme_formats::quantity::{Format, Quantity};
 

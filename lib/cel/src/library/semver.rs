@@ -1,4 +1,4 @@
-//! Versions of software: `1.2.3-rc.1+build`.
+//! The Kubernetes CEL semver library, for versions such as `1.2.3-rc.1+build`.
 
 use std::cmp::Ordering;
 use std::rc::Rc;
@@ -8,15 +8,15 @@ use crate::expression::Call;
 use crate::meter::{EvalError, Meter};
 use crate::value::{EvalResult, Value};
 
-/// A version by the rules of Semantic Versioning 2.
+/// A Semantic Versioning 2.0 version.
 #[derive(Clone, Debug)]
 pub struct Version {
     numbers: [u64; 3],
-    /// What makes it come before the version without it.
+    /// Pre-release identifiers. A pre-release sorts before the corresponding release.
     prerelease: Vec<Identifier>,
 }
 
-/// Numbers come before words.
+/// A pre-release identifier. Numeric identifiers sort before alphanumeric ones.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Identifier {
     Number(u64),
@@ -38,7 +38,7 @@ impl PartialOrd for Version {
 }
 
 impl Ord for Version {
-    /// What was built of it does not count.
+    /// Compares by precedence, which ignores build metadata.
     fn cmp(&self, other: &Version) -> Ordering {
         let released = |version: &Version| version.prerelease.is_empty();
         self.numbers
@@ -73,7 +73,7 @@ impl From<VersionError> for EvalError {
     }
 }
 
-/// A number without zeros before it.
+/// Parses a number that has no sign and no leading zeros.
 fn number(text: &str) -> Option<u64> {
     let plain = text == "0" || !text.starts_with(['0', '+']);
     text.parse().ok().filter(|_| plain)
@@ -132,7 +132,7 @@ impl Version {
         })
     }
 
-    /// Also `v1.2` and `01.2.3`.
+    /// Parses a version after normalizing it, which also accepts `v1.2` and `01.2.3`.
     fn parse_tolerant(text: &str) -> Result<Version, VersionError> {
         let text = text.strip_prefix('v').unwrap_or(text);
         let mut parts: Vec<String> = text

@@ -1,4 +1,4 @@
-//! Texts: their parts, and what patterns find in them.
+//! CEL string functions, including regular expression matching.
 
 use std::borrow::Cow;
 
@@ -99,15 +99,16 @@ pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, meter: &Meter) -> EvalResult
     }
 }
 
-/// Steps of work for one unit of a pattern's compile cost.
+/// Work steps charged per unit of a regular expression's compile cost.
 const STEPS_PER_COMPILE_UNIT: u64 = 4;
-/// Visits of an NFA state that count as one step, if a search visits every state for every byte. Searches rarely do, so
-/// a constant pattern, which the author of the rule chose, is charged less than one from the data.
+/// Number of NFA state visits that count as one work step, assuming that a search visits every state for every byte.
+/// Searches rarely do, so a constant pattern, which the author of the rule chose, is charged less than one from the
+/// data.
 const VISITS_PER_STEP: u64 = 64;
 const CONSTANT_PATTERN_VISITS_PER_STEP: u64 = 1024;
 
-/// Returns the pattern of a call, which is compiled beforehand where it does not depend on the data. Charges for
-/// compiling it and for searching `text`: Kubernetes' cost only sees the pattern's length.
+/// Returns the regular expression of a call, which is precompiled if it is a constant. Charges for compiling it and for
+/// searching `text`, because the Kubernetes cost only accounts for the pattern's length.
 fn regex<'c>(
     call: &'c Call,
     source: &str,
@@ -127,7 +128,7 @@ fn regex<'c>(
         .map_err(|error| EvalError::Error(error.to_string()))
 }
 
-/// An index as one, if it is not beyond the end.
+/// Converts an index to `usize`, or returns an error if it is negative or greater than `length`.
 fn checked_index(index: i64, length: usize) -> Result<usize, EvalError> {
     usize::try_from(index)
         .ok()
@@ -135,12 +136,12 @@ fn checked_index(index: i64, length: usize) -> Result<usize, EvalError> {
         .ok_or_else(|| EvalError::Error(format!("index out of range: {index}")))
 }
 
-/// Characters before a byte.
+/// Converts a byte offset to a character index.
 fn char_index(text: &str, at: usize) -> i64 {
     text[..at].chars().count() as i64
 }
 
-/// Bytes before a character; none if there are fewer.
+/// Converts a character index to a byte offset. Returns `None` if the string is too short.
 fn byte_offset(text: &str, characters: usize) -> Option<usize> {
     text.char_indices().nth(characters).map(|(at, _)| at)
 }
@@ -158,7 +159,7 @@ fn index<'a>(text: &str, part: &str, from: Option<i64>) -> EvalResult<'a> {
     Ok(Value::Int(found.unwrap_or(-1)))
 }
 
-/// The last place of a part that does not begin behind a character.
+/// Returns the index of the last occurrence of `part` that starts at or before the character index `from`.
 fn last_index<'a>(text: &str, part: &str, from: Option<i64>) -> EvalResult<'a> {
     if part.is_empty() {
         let end = text.chars().count() as i64;
@@ -167,7 +168,7 @@ fn last_index<'a>(text: &str, part: &str, from: Option<i64>) -> EvalResult<'a> {
     let mut end = match from {
         None => text.len(),
         Some(from) => match byte_offset(text, checked_index(from, usize::MAX)?) {
-            // The part may reach beyond its beginning.
+            // A match that starts at `from` extends past it.
             Some(start) => (start + part.len()).min(text.len()),
             None => return Ok(Value::Int(-1)),
         },
@@ -206,7 +207,7 @@ fn split<'a>(text: &str, separator: &str, limit: Option<i64>, meter: &Meter) -> 
         let parts = text.splitn(limit, separator).map(Value::text);
         return Ok(Value::list(parts.collect()));
     }
-    // Letter by letter; the last part takes what is left.
+    // An empty separator splits into characters. The last part takes the remainder.
     let mut parts = Vec::new();
     let mut rest = text;
     while let Some(ch) = rest.chars().next() {

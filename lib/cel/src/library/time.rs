@@ -1,4 +1,4 @@
-//! Moments and lengths of time.
+//! CEL functions for timestamps and durations.
 
 use jiff::Timestamp;
 use jiff::tz::{Offset, TimeZone};
@@ -35,7 +35,7 @@ pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, _: &Meter) -> EvalResult<'a>
             parsed.map_err(|_| EvalError::error("timestamp overflow"))
         }
         ("timestamp", [Value::String(text)]) => {
-            // Only with a zone: a moment without one is read for schemas alone.
+            // `timestamp()` requires a time zone. Only schema formats accept a timestamp without one.
             let zoned = text.ends_with(['Z', 'z']) || text.rfind(['+', '-']) > text.find('T');
             let parsed = time::date_time(text).filter(|_| zoned);
             parsed.map(Value::Timestamp).ok_or_else(conversion_error)
@@ -57,7 +57,7 @@ pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, _: &Meter) -> EvalResult<'a>
     }
 }
 
-/// By its name, or by its hours and minutes from UTC: `-08:30`.
+/// Parses a time zone name or a UTC offset such as `-08:30`.
 fn zone(name: &str) -> Option<TimeZone> {
     let Some((hours, minutes)) = name.split_once(':') else {
         return time::zone(name);

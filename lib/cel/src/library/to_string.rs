@@ -1,4 +1,4 @@
-//! Values as texts.
+//! The CEL conversion function `string()`.
 
 use super::no_such_overload;
 use crate::expression::Call;
@@ -21,7 +21,7 @@ pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, _: &Meter) -> EvalResult<'a>
     }
 }
 
-/// The text of a value that has one.
+/// Converts a value to a string. Returns `None` if its type has no string conversion.
 pub fn text(value: &Value<'_>) -> Option<String> {
     Some(match value {
         Value::String(text) => String::from(&**text),
@@ -39,7 +39,7 @@ pub fn text(value: &Value<'_>) -> Option<String> {
     })
 }
 
-/// A number as Go's `%g` writes it: very large and very small ones with an exponent.
+/// Formats a number like Go's `%g`, which uses an exponent for very large and very small values.
 pub fn format_double(number: f64) -> String {
     if number.is_nan() {
         return "NaN".to_owned();

@@ -1,4 +1,4 @@
-//! Addresses on the web.
+//! The Kubernetes CEL URL library.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -50,7 +50,7 @@ pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, _: &Meter) -> EvalResult<'a>
     })
 }
 
-/// A path with escapes for what it may not hold as it is. Those that it has stay.
+/// Percent-encodes the bytes that are not allowed in a path. Existing escapes are preserved.
 fn escaped(path: &str) -> String {
     let one =
         |byte: u8| match byte.is_ascii_alphanumeric() || b"-_.~!$&'()*+,;=:@[]%/".contains(&byte) {

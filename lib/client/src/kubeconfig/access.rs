@@ -26,7 +26,7 @@ const PROXY_ALTERNATIVE: &str = "connect directly, or through a forwarded port";
 pub struct ClusterAccess {
     /// `host:port` of the server URL.
     address: String,
-    /// The same with `tls-server-name`, if set, as the host.
+    /// Like `address`, but with `tls-server-name` as the host if it is set.
     tls_address: String,
     server_name: ServerName<'static>,
     namespace: String,
@@ -143,8 +143,8 @@ impl ClusterAccess {
                 true => address.clone(),
                 false => requested,
             };
-            // An address that the cluster advertises may belong to another cluster on the caller's network. Only the
-            // certificate could tell them apart.
+            // An address that the cluster advertises may belong to another cluster on the caller's network, and only
+            // certificate verification could detect that.
             if !verifies_server && target != address {
                 let error = io::Error::other(format!(
                     "with insecure-skip-tls-verify, only {address} is contacted"
@@ -157,7 +157,7 @@ impl ClusterAccess {
     }
 }
 
-/// Names the address that was dialled, and a proxy that kubectl would have used.
+/// Adds the dialed address to a connection error, and a hint if kubectl would have used a proxy.
 fn dial_error(address: &str, error: &io::Error) -> io::Error {
     let is_set = |name: &&str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
     let proxy = ["HTTPS_PROXY", "https_proxy"].into_iter().find(is_set);

@@ -26,7 +26,7 @@ const EXPIRY_MARGIN: Duration = Duration::from_secs(2);
 
 /// The credentials of a kubeconfig user. As a certificate resolver it presents the current client certificate.
 pub struct Credentials {
-    /// Names the user in errors.
+    /// Description of the kubeconfig user, for error messages.
     entry: String,
     source: Source,
     impersonation: HeaderMap,

@@ -22,9 +22,9 @@ const KIND: &str = "ExecCredential";
 /// The cluster extension that is passed to the plugin as `spec.cluster.config`.
 const CLUSTER_EXTENSION: &str = "client.authentication.k8s.io/exec";
 
-/// A plugin may wait for the user to log in through a browser.
+/// Timeout for a plugin, which may wait for the user to log in through a browser.
 const PLUGIN_TIMEOUT: Duration = Duration::from_secs(600);
-/// A certificate chain with its key takes a few KiB.
+/// Limit on a plugin's output. A certificate chain with its key takes a few KiB.
 const MAX_OUTPUT_BYTES: u64 = 1 << 20;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -36,7 +36,7 @@ enum InteractiveMode {
 
 /// A validated `exec` section.
 pub(super) struct Plugin {
-    /// Names the user in errors.
+    /// Description of the kubeconfig user, for error messages.
     entry: String,
     command: PathBuf,
     exec: Exec,
@@ -58,7 +58,7 @@ struct ExecCredential {
 #[serde(default, rename_all = "camelCase")]
 pub(super) struct Issued {
     pub token: String,
-    /// PEM, unlike the kubeconfig field of the same name.
+    /// The certificate as plain PEM, not base64-encoded like the kubeconfig field of the same name.
     pub client_certificate_data: String,
     pub client_key_data: String,
     #[serde(deserialize_with = "timestamp")]

@@ -96,9 +96,9 @@ pub(super) struct Variable {
 /// A named cluster, user or context, with the file that defines it.
 #[derive(Default)]
 pub(super) struct Entry<T> {
-    /// Names the entry and its file in errors.
+    /// Description of the entry and its file, for error messages.
     pub label: String,
-    /// Absolute.
+    /// Absolute path of the file that defines the entry.
     pub file: PathBuf,
     pub value: T,
 }
@@ -241,7 +241,7 @@ pub(super) fn parse<T: DeserializeOwned + Default>(text: &str) -> serde_json::Re
     match value {
         Value::Null => Ok(T::default()),
         Value::Object(_) => serde_json::from_value(value),
-        // Not serde's message, which would quote the text: it may be a token or a key.
+        // Avoid serde's message, which would quote the input. It may be a token or a key.
         _ => Err(serde_json::Error::custom("expected a YAML or JSON mapping")),
     }
 }

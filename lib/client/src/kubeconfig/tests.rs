@@ -1,4 +1,5 @@
-//! The expected results are those of kubectl, except where a setting is rejected as unsupported.
+//! Tests of kubeconfig loading. The expected results match kubectl's, except where a setting is rejected as
+//! unsupported.
 
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;

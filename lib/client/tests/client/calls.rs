@@ -1,4 +1,4 @@
-//! Single calls: failover, what is retried, what is reported.
+//! Tests of single calls: failover, retries and error reporting.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -122,7 +122,7 @@ async fn errors_carry_kubernetes_statuses() {
         (status.code, status.reason.as_str()),
         (409, "AlreadyExists")
     );
-    // An error without a Status names server and operation.
+    // An error without a `Status` names the server and the operation.
     let error = client.remove_server(3).await.unwrap_err();
     assert_eq!(
         error.to_string(),
@@ -140,7 +140,7 @@ async fn calls_fail_over_when_a_server_is_down() {
         .await
         .unwrap();
     assert_eq!(cluster.requests(1), 1);
-    // And stay there, until that one is gone too: then the connection itself is broken.
+    // Calls stay on that server until it fails too, this time with an established connection.
     client.get(CONFIG_MAP, "default", "a").await.unwrap();
     assert_eq!(client.preferred_server(), "s1:6443");
     cluster.servers[1].kill();
@@ -177,7 +177,7 @@ async fn call_waits_for_leader_election() {
     let object = config_map("a");
     let creating = client.create(CONFIG_MAP, "default", &object);
     let electing = async {
-        // After some rounds of refusals there is a leader.
+        // A leader is elected after a few rounds of rejected requests.
         while cluster.requests(0) + cluster.requests(1) < 6 {
             tokio::task::yield_now().await;
         }
@@ -225,7 +225,7 @@ async fn write_with_lost_response_is_not_retried() {
             .starts_with("create configmaps default/a: no response from s0:6443")
     );
     assert!(!error.is_transient());
-    // It did happen, once; the caller can find that out from the other server.
+    // The write was executed exactly once, as the other server shows.
     client.get(CONFIG_MAP, "default", "a").await.unwrap();
     assert_eq!(cluster.store.lock().unwrap().revision, 1);
 }

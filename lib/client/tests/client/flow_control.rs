@@ -1,4 +1,4 @@
-//! HTTP/2 flow control between the calls that share a connection.
+//! Tests of HTTP/2 flow control between calls that share a connection.
 
 use std::time::Duration;
 
@@ -7,13 +7,13 @@ use trireme_model::kinds;
 
 use crate::support::FakeCluster;
 
-/// Only ends a test that would otherwise hang.
+/// Timeout that only stops a test that would otherwise hang.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[tokio::test]
 async fn unread_watches_do_not_block_other_watches() {
     const WATCHES: usize = 8;
-    /// Of 100 kB each: every watch has more than a stream window to deliver.
+    /// Number of objects. At 100 kB each, every watch has more than a stream window to deliver.
     const OBJECTS: usize = 15;
 
     let cluster = FakeCluster::start(1);

@@ -1,4 +1,4 @@
-//! Informers through server deaths and compactions.
+//! Tests of informers across server failures and compactions.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use trireme_model::{kinds, meta};
 
 use crate::support::FakeCluster;
 
-/// What a test waits for must come; this only ends a test that would hang.
+/// Timeout that only stops a test that would otherwise hang.
 const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 async fn next(changes: &mut Receiver<Change>) -> Change {
@@ -19,8 +19,7 @@ async fn next(changes: &mut Receiver<Change>) -> Change {
         .expect("the informer should be running")
 }
 
-/// Takes changes until everything up to a version is delivered. Shows them as `+name@version` and
-/// `-name`.
+/// Receives changes up to `version`, and returns them as `+name@version` and `-name`.
 async fn until(changes: &mut Receiver<Change>, version: u64) -> Vec<String> {
     let mut seen = Vec::new();
     loop {
@@ -72,7 +71,7 @@ async fn server_failure_neither_drops_nor_duplicates_changes() {
         InformerOptions::default(),
     );
     let mut seen = until(&mut changes, 0).await;
-    // Servers die and come back in turn while objects change.
+    // Kill and restart each server in turn while objects change.
     for round in 0..6 {
         let server = round % 3;
         cluster.change(|store| store.put(&format!("o{round}"), "u", "1"));
@@ -135,8 +134,8 @@ async fn compaction_triggers_relist_and_delivers_diff() {
             }
         }
     }
-    // Nothing about what stayed as it was; the object made anew is first reported gone. What is there comes in
-    // the order in which it changed, not in that of the list.
+    // Unchanged objects produce no change, and the recreated object is first reported as deleted. Upserts arrive in
+    // resource version order, not in list order.
     assert_eq!(order, ["-gone", "-anew", "+anew", "+able"]);
     assert_eq!(seen["anew"], "u4");
 }
@@ -151,7 +150,7 @@ async fn a_slow_consumer_loses_nothing() {
     );
     until(&mut changes, 0).await;
     informer.wait_synced().await;
-    // More than the channel, the stream's window and the server's buffer hold.
+    // Write more than the channel, the stream window and the server's buffer can hold.
     cluster.change(|store| {
         for index in 0..4000 {
             store.put(&format!("c{index}"), "u", &"x".repeat(500));

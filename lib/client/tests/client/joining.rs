@@ -1,4 +1,4 @@
-//! Joining with a token that pins the CA.
+//! Tests of joining with a token that pins the CA.
 
 use rcgen::Certificate;
 use sha2::{Digest, Sha256};
@@ -56,8 +56,8 @@ async fn another_clusters_server_never_sees_the_token() {
 
 #[tokio::test(start_paused = true)]
 async fn leaf_must_be_signed_by_pinned_ca() {
-    // A server could show the pinned CA's certificate, which is public, behind a leaf of its own:
-    // the leaf must be signed by that CA.
+    // The pinned CA's certificate is public, so a server could append it to a leaf of its own. The leaf must be signed
+    // by that CA.
     let cluster = FakeCluster::start(1);
     let impostor = TestCa::impostor(&cluster.authority);
     let impostor = FakeCluster::start_with(1, std::sync::Arc::new(impostor));

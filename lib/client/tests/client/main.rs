@@ -1,7 +1,7 @@
-//! The client against servers that fail in every way a server can: absent, leaderless, dying
-//! before or after they did what was asked.
+//! Integration tests of the client against failing servers: unreachable, leaderless, or crashing before or after
+//! executing a request.
 //!
-//! The servers speak real gRPC over real TLS, on in-memory connections that a test can cut.
+//! The fake servers use real gRPC and TLS over in-memory connections that a test can close.
 
 mod calls;
 mod flow_control;

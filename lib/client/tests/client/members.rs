@@ -1,4 +1,4 @@
-//! Member tracking, and failover from servers that lose quorum.
+//! Tests of member tracking, and of failover from servers that lose quorum.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use trireme_model::meta;
 
 use crate::support::{FakeCluster, Faults};
 
-/// In simulated time. A node that is silent for 10 s is tainted.
+/// Maximum failover time, in simulated time. A node that sends no heartbeat for 10 s is tainted.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub struct FakeMembers(pub Arc<Faults>);
@@ -59,7 +59,7 @@ fn set_members(cluster: &FakeCluster, members: &[usize]) {
     }
 }
 
-/// The server still accepts requests, but its patches hang and its watches go silent.
+/// Simulates a partitioned server: it still accepts requests, but its patches hang and its watches stall.
 fn isolate(cluster: &FakeCluster, index: usize) {
     let faults = &cluster.servers[index].faults;
     faults.stale.store(true, Ordering::SeqCst);
@@ -148,7 +148,7 @@ async fn a_plain_client_tracks_members_and_a_fixed_one_does_not() {
     plain.get(CONFIG_MAP, "default", "a").await.unwrap();
     assert_eq!(plain.preferred_server(), "s1:6443");
     fixed.get(CONFIG_MAP, "default", "a").await.unwrap_err();
-    // A call about one particular server never goes to a discovered one.
+    // A call about one particular server is never sent to a discovered one.
     plain.server_status().await.unwrap_err();
 }
 

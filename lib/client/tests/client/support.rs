@@ -1,4 +1,4 @@
-//! A small cluster: one shared store, several servers in front of it.
+//! Fake cluster for client tests: several servers in front of one shared store.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -33,7 +33,7 @@ use trireme_model::status::Status;
 
 use crate::members::FakeMembers;
 
-/// A CA and a certificate of its for the names `s0` to `s3`.
+/// A CA, and a server certificate that it issued for the names `s0` to `s3`.
 pub struct TestCa {
     pub certificate: Certificate,
     server: rustls::ServerConfig,
@@ -82,7 +82,7 @@ impl TestCa {
         }
     }
 
-    /// Shows `other`'s CA certificate behind a leaf that `other` did not sign.
+    /// Returns a server identity that presents `other`'s CA certificate after a leaf that `other` did not sign.
     pub fn impostor(other: &TestCa) -> TestCa {
         let mut own = TestCa::new("impostor");
         let chain = vec![own.leaf.0.clone(), other.certificate.der().clone()];
@@ -91,13 +91,13 @@ impl TestCa {
     }
 }
 
-/// What all servers share.
+/// The state that all fake servers share.
 #[derive(Default)]
 pub struct Store {
     pub revision: u64,
     pub compacted: u64,
     pub objects: BTreeMap<String, Value>,
-    /// Every change: revision, event type, object.
+    /// Log of all changes: revision, event type and object.
     pub log: Vec<(u64, v1::watch_event::Type, Value)>,
 }
 
@@ -134,32 +134,32 @@ impl Store {
     }
 }
 
-/// How a server misbehaves.
+/// Faults injected into a fake server.
 #[derive(Default)]
 pub struct Faults {
     /// Connections are refused.
     pub down: AtomicBool,
-    /// Everything is answered with 503.
+    /// Every request fails with 503.
     pub leaderless: AtomicBool,
-    /// The next write is done, then the server dies without an answer.
+    /// The server executes the next write, then crashes without responding.
     pub die_after_write: AtomicBool,
-    /// Patches hang, and watches deliver nothing more.
+    /// Patches hang, and watches stall.
     pub stale: AtomicBool,
-    /// What `trireme.v1.Members` reports; `None` on an older release, which lacks the service.
+    /// The list that `trireme.v1.Members` reports; `None` simulates an older release without that service.
     pub members: watch::Sender<Option<v1::MemberList>>,
-    /// Requests that reached the server.
+    /// Number of requests that reached the server.
     pub requests: AtomicUsize,
 }
 
 pub struct Server {
     pub faults: Arc<Faults>,
-    /// Each change cuts all connections.
+    /// Incrementing this closes all connections.
     cut: watch::Sender<u64>,
     connections: mpsc::UnboundedSender<DuplexStream>,
 }
 
 impl Server {
-    /// Cuts every connection and refuses new ones.
+    /// Closes all connections and refuses new ones.
     pub fn kill(&self) {
         self.faults.down.store(true, Ordering::SeqCst);
         self.cut.send_modify(|cuts| *cuts += 1);
@@ -225,7 +225,7 @@ impl FakeCluster {
             .collect()
     }
 
-    /// Connects in memory; a cut drops both ends.
+    /// Returns a dialer that connects in memory. Killing a server drops both ends of its connections.
     pub fn dialer(&self) -> Dialer {
         let servers = self.servers.clone();
         Arc::new(move |address| {
@@ -283,9 +283,9 @@ struct Service {
     cut: watch::Sender<u64>,
 }
 
-/// Answers on one connection.
+/// Serves one connection.
 async fn serve_connection(service: Service, acceptor: TlsAcceptor, stream: DuplexStream) {
-    // A client that refuses the certificate ends the handshake.
+    // The handshake fails if the client rejects the certificate.
     let Ok(stream) = acceptor.accept(stream).await else {
         return;
     };
@@ -339,7 +339,7 @@ impl Service {
         Ok(())
     }
 
-    /// Ends a write: with its answer, or with the server's death.
+    /// Completes a write: responds, or crashes if `die_after_write` is set.
     async fn finish_write(&self, value: Value) -> Result<Response<v1::Object>, tonic::Status> {
         self.changed.send_modify(|changes| *changes += 1);
         if self.faults.die_after_write.swap(false, Ordering::SeqCst) {
@@ -574,7 +574,7 @@ impl Resources for Service {
         Err(tonic::Status::unimplemented("delete collection"))
     }
 
-    /// Pods that were bound before are refused.
+    /// Rejects pods that are already bound.
     async fn bind(
         &self,
         request: Request<v1::BindRequest>,

@@ -1,4 +1,4 @@
-//! Conditions on which a webhook or policy is asked about a request that its rules mean.
+//! CEL `matchConditions`, which further filter the requests that match the rules of a webhook or policy.
 
 use serde_json::Value;
 use trireme_cel::Value as Found;
@@ -10,17 +10,17 @@ use crate::validate::{items, text};
 #[derive(Debug, Default)]
 pub struct Conditions(Vec<Expression>);
 
-/// What conditions say of a request.
+/// The result of evaluating match conditions for a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Match {
     Yes,
     No,
-    /// None says no, and some say nothing: it is for the failure policy to decide.
+    /// No condition is false, but at least one failed to evaluate. The failure policy decides the outcome.
     Error(String),
 }
 
 impl Conditions {
-    /// `matchConditions` of a webhook.
+    /// Compiles the `matchConditions` of a webhook.
     pub fn for_webhook(conditions: &Value) -> Conditions {
         let options = Declarations {
             authorizer: true,

@@ -1,4 +1,4 @@
-//! Which requests a webhook or policy is about.
+//! Request matching for admission webhooks and policies: resource rules, namespace selectors and object selectors.
 
 use serde_json::Value;
 
@@ -6,12 +6,13 @@ use crate::kinds::Kind;
 use crate::selector::LabelSelector;
 use crate::validate::{items, text};
 
-/// A write as rules look at it. Which kind it is about is said apart: one object can be seen as several.
+/// The attributes of a request that resource rules match on. The kind is passed separately, because one object can be
+/// served in several API versions.
 #[derive(Clone, Copy, Debug)]
 pub struct Request<'a> {
     /// `CREATE`, `UPDATE`, `DELETE` or `CONNECT`.
     pub operation: &'a str,
-    /// Empty for the object as a whole.
+    /// Empty for a request on the main resource.
     pub subresource: &'a str,
     pub name: &'a str,
 }
@@ -23,7 +24,7 @@ struct Rule {
     versions: Vec<String>,
     resources: Vec<String>,
     scope: String,
-    /// Of policies alone; none: all.
+    /// `resourceNames`, which only policies have. An empty list matches every name.
     names: Vec<String>,
 }
 
@@ -50,7 +51,7 @@ impl Rule {
 
     fn matches(&self, request: &Request<'_>, kind: &Kind) -> bool {
         let resource = self.resources.iter().any(|rule| {
-            // `*` alone means no parts.
+            // A plain `*` matches all resources but no subresources.
             let (resource, subresource) = rule.split_once('/').unwrap_or((rule.as_str(), ""));
             (resource == "*" || resource == kind.plural())
                 && (subresource == "*" || subresource == request.subresource)
@@ -68,12 +69,12 @@ impl Rule {
     }
 }
 
-/// What a webhook, a policy or its binding says about the requests that it is for.
+/// The rules and selectors that determine which requests a webhook, policy or binding applies to.
 #[derive(Clone, Debug)]
 pub struct Constraints {
     rules: Vec<Rule>,
     excluded: Vec<Rule>,
-    /// Without any rule everything is meant, and not nothing: so it is with bindings.
+    /// If true, an empty rule list matches every request instead of none, as bindings require.
     empty_matches_all: bool,
     equivalent: bool,
     namespaces: Result<LabelSelector, String>,
@@ -93,7 +94,7 @@ fn selector(selector: &Value) -> Result<LabelSelector, String> {
 pub struct InvalidSelector(String);
 
 impl Constraints {
-    /// Of an entry of a webhook configuration.
+    /// Parses the constraints of one entry of a webhook configuration.
     pub fn for_webhook(webhook: &Value) -> Constraints {
         Constraints {
             rules: items(&webhook["rules"]).iter().map(Rule::parse).collect(),
@@ -105,7 +106,7 @@ impl Constraints {
         }
     }
 
-    /// Of a policy's `matchConstraints` or its binding's `matchResources`.
+    /// Parses a policy's `matchConstraints` or a binding's `matchResources`.
     pub fn for_policy(resources: &Value) -> Constraints {
         let rules = |field: &str| -> Vec<Rule> {
             items(&resources[field]).iter().map(Rule::parse).collect()
@@ -120,8 +121,8 @@ impl Constraints {
         }
     }
 
-    /// The kind as which the request is meant, if it is: one of `kinds`, of which the first is the request's own and the
-    /// others are the same objects in other versions.
+    /// Returns the kind under which the request matches the rules, if any. The first of `kinds` is the request's own;
+    /// the others are the same resource in other API versions (`matchPolicy: Equivalent`).
     pub fn matching_kind<'a>(&self, request: &Request<'_>, kinds: &'a [Kind]) -> Option<&'a Kind> {
         let candidates = match self.equivalent {
             true => kinds,
@@ -132,7 +133,7 @@ impl Constraints {
             if rules.iter().any(|rule| rule.matches(request, own)) {
                 return Some(own);
             }
-            // The first rule decides which of the others it is.
+            // Among the equivalent versions, the first matching rule decides.
             let mut others = rules
                 .iter()
                 .flat_map(|rule| candidates.iter().skip(1).map(move |kind| (rule, kind)));
@@ -148,8 +149,8 @@ impl Constraints {
         }
     }
 
-    /// Whether the namespace that a request is in is meant. `namespace` is that object, or the one that is written if it is
-    /// one; none for what is in no namespace.
+    /// Returns true if the namespace selector matches. `namespace` is the request's Namespace object, or the written
+    /// object if that is a Namespace. It is `None` for other cluster-scoped objects, which always match.
     pub fn selects_namespace(&self, namespace: Option<&Value>) -> Result<bool, InvalidSelector> {
         let selector = self
             .namespaces
@@ -158,7 +159,7 @@ impl Constraints {
         Ok(namespace.is_none_or(|namespace| selector.matches_object(namespace)))
     }
 
-    /// Whether the object is meant, as it was or as it is to be.
+    /// Returns true if the object selector matches the new or the old object.
     pub fn selects_object(
         &self,
         object: &Value,
@@ -169,7 +170,7 @@ impl Constraints {
             .as_ref()
             .map_err(|reason| InvalidSelector(reason.clone()))?;
         let selects = |object: &Value| {
-            // What has no metadata has no labels that anybody could ask for.
+            // An object without metadata has no labels to match.
             object["metadata"].is_object() && selector.matches_object(object)
         };
         Ok(selector.is_everything() || selects(object) || old.is_some_and(selects))

@@ -1,4 +1,4 @@
-//! Holds the expressions of one webhook or policy against one request.
+//! Evaluates the CEL expressions of one webhook or policy for one request, within a cost budget.
 
 use serde_json::Value;
 use trireme_cel::{
@@ -9,31 +9,31 @@ use trireme_cel::{
 use super::expression::{Expression, Variable};
 use crate::validate::text;
 
-/// The most one expression may cost: about a tenth of a second. All numbers are Kubernetes'.
+/// Cost limit for one expression, about 0.1 s of evaluation. All limits here are the same as in Kubernetes.
 const MAX_EXPRESSION_COST: u64 = 1_000_000;
-/// The most that all expressions of a policy may cost for one request.
+/// Cost budget for all expressions of a policy, per request.
 pub(super) const POLICY_COST_BUDGET: u64 = 10_000_000;
-/// The same for the conditions on which a policy or webhook is asked at all.
+/// Cost budget for all match conditions of a policy or webhook, per request.
 pub(super) const CONDITIONS_COST_BUDGET: u64 = POLICY_COST_BUDGET / 4;
 
-/// What expressions are told. Null stands for what there is not.
+/// The values bound to the CEL variables of an admission expression. Absent values are null.
 #[derive(Clone, Copy, Debug)]
 pub struct AdmissionInput<'a> {
     pub object: &'a Value,
     pub old_object: &'a Value,
-    /// An AdmissionRequest without its objects.
+    /// The AdmissionRequest without `object` and `oldObject`.
     pub request: &'a Value,
     pub params: &'a Value,
-    /// The namespace that the object is in.
+    /// The Namespace that contains the object.
     pub namespace: &'a Value,
     pub authorizer: &'a dyn CelAuthorizer,
 }
 
 pub(super) struct Evaluator<'a> {
     bindings: Vec<(&'a str, EvalResult<'a>)>,
-    /// Those of them that are not among the names yet have not been asked for.
+    /// The policy's variables. Each is evaluated on first use and then added to `bindings`.
     variables: &'a [Variable],
-    /// What may still be spent.
+    /// The remaining cost budget.
     remaining_budget: u64,
 }
 
@@ -61,7 +61,7 @@ impl<'a> Evaluator<'a> {
         }
     }
 
-    /// What an expression results in, or why it does not.
+    /// Evaluates an expression and returns its result or an error message.
     pub fn run(&mut self, expression: &'a Expression) -> Result<Found<'a>, String> {
         let program = expression.program.as_ref().map_err(String::clone)?;
         self.bind_variables(program);
@@ -80,7 +80,8 @@ impl<'a> Evaluator<'a> {
         Err(format!("expression '{text}' resulted in error: {message}"))
     }
 
-    /// Evaluates the variables that a program asks for. A fault is one of who uses the value.
+    /// Evaluates the variables that a program references. A variable's error is stored and only surfaces in an
+    /// expression that uses its value.
     fn bind_variables(&mut self, program: &'a Program) {
         let variables = self.variables;
         for variable in variables {
@@ -117,7 +118,7 @@ impl<'a> Evaluator<'a> {
     }
 }
 
-/// What the request itself is about, as far as permissions go.
+/// Returns the authorization attributes of the request, for `authorizer.requestResource`.
 fn request_attributes(request: &Value) -> CheckAttributes {
     let resource = &request["requestResource"];
     let of = |value: &Value, field: &str| text(value, field).to_owned();

@@ -1,20 +1,20 @@
-//! Expressions about requests: which variables they know, and what they may result in.
+//! Compilation of admission CEL expressions: the declared variables and the expected result types.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock};
 
 use trireme_cel::{ANY, Field, ListSemantics, Program, Shape, ShapeKind, Type};
 
-/// What an expression knows beside the variables that all know.
+/// The optional declarations that are available to an expression, in addition to the standard variables.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Declarations {
     pub params: bool,
     pub authorizer: bool,
-    /// It can make parts of objects and steps of patches.
+    /// True if the expression may construct `Object` and `JSONPatch` values.
     pub patch_types: bool,
 }
 
-/// What an expression has to result in.
+/// The type that an expression must evaluate to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ExpectedType {
     Bool,
@@ -36,7 +36,7 @@ impl ExpectedType {
                 matches!(actual, Type::String | Type::Null),
             ),
             ExpectedType::Object => ("Object", *actual == Type::Named("Object")),
-            // A patch without steps says nothing of their type.
+            // An empty list has the element type `dyn`.
             ExpectedType::Patch => (
                 "list(JSONPatch)",
                 matches!(actual, Type::List(of) if **of == step || **of == Type::Dyn),
@@ -50,21 +50,21 @@ impl ExpectedType {
     }
 }
 
-/// An expression as it was written, and what came of reading it.
+/// The source text of an expression and the result of compiling it.
 #[derive(Debug)]
 pub(super) struct Expression {
     pub text: String,
     pub program: Result<Program, String>,
 }
 
-/// A name for what an expression results in: `variables.name`.
+/// A named expression of a policy, referenced as `variables.<name>`.
 #[derive(Debug)]
 pub(super) struct Variable {
     pub name: String,
     pub expression: Expression,
 }
 
-/// The variables of an expression, with their types.
+/// The variables that are in scope for an expression, with their types.
 pub(super) struct Scope(Vec<(String, Type)>, VariableTypes);
 
 impl Scope {
@@ -72,7 +72,7 @@ impl Scope {
         Scope::typed(declarations, Type::Dyn, Type::Dyn)
     }
 
-    /// One in which more is known of the objects.
+    /// Creates a scope with specific types for `object`, `oldObject` and `params`.
     pub fn typed(declarations: Declarations, object: Type, params: Type) -> Scope {
         let mut all = vec![
             ("object", object.clone()),
@@ -100,7 +100,7 @@ impl Scope {
         Scope(owned.collect(), VariableTypes::default())
     }
 
-    /// Reads variables, each of which knows those before it, and knows them from now on.
+    /// Compiles policy variables and adds them to the scope. Each can reference the ones before it.
     pub fn add(&mut self, variables: &[serde_json::Value]) -> Vec<Variable> {
         let mut read = Vec::new();
         for variable in variables {
@@ -132,13 +132,14 @@ impl Scope {
         }
     }
 
-    /// Reads an expression that may result in anything.
+    /// Compiles and type-checks an expression with any result type.
     pub fn check(&self, text: &str) -> Result<Program, String> {
         self.check_with(text, &self.1)
     }
 
     fn check_with(&self, text: &str, variables: &VariableTypes) -> Result<Program, String> {
-        // Only the variables that the text may name: a policy can have thousands, and as many expressions.
+        // Declare only the variables whose names occur in the text: a policy can have thousands of variables and as
+        // many expressions.
         let identifiers = text.split(|it: char| !it.is_ascii_alphanumeric() && it != '_');
         let identifiers: BTreeSet<&str> = identifiers.collect();
         let named = identifiers
@@ -167,7 +168,8 @@ impl VariableTypes {
     }
 }
 
-/// What is wrong with an expression, where `variables` are known to it. Those are judged by themselves.
+/// Checks that an expression compiles with `variables` in scope and has the expected type. The variables themselves are
+/// validated separately.
 pub(crate) fn compile(
     text: &str,
     declarations: Declarations,
@@ -202,7 +204,7 @@ fn map(of: Shape) -> Shape {
     Shape::of(ShapeKind::Map(Arc::new(of)))
 }
 
-/// An AdmissionRequest without its objects.
+/// The CEL type of `request`: an AdmissionRequest without `object` and `oldObject`.
 static REQUEST: LazyLock<Arc<Shape>> = LazyLock::new(|| {
     let named = |last: &str| object(vec![("group", text()), ("version", text()), (last, text())]);
     let user = object(vec![

@@ -1,4 +1,4 @@
-//! What a MutatingAdmissionPolicy makes of an object.
+//! MutatingAdmissionPolicy evaluation: applies a policy's mutations to an object.
 
 use serde_json::Value;
 use trireme_cel::EvalError;
@@ -13,7 +13,7 @@ use crate::{apply, defaults, meta, patch};
 
 #[derive(Debug)]
 pub struct Mutating {
-    /// Whether it wants to see what others have changed after it.
+    /// True if the policy runs again after later plugins have changed the object (`reinvocationPolicy: IfNeeded`).
     pub reinvoke: bool,
     conditions: Conditions,
     variables: Vec<Variable>,
@@ -22,9 +22,9 @@ pub struct Mutating {
 
 #[derive(Debug)]
 enum Mutation {
-    /// Results in a part of the object, which is merged into it as by server-side apply.
+    /// Evaluates to a partial object, which is merged as in server-side apply.
     Apply(Expression),
-    /// Results in the steps of a JSON patch.
+    /// Evaluates to a list of JSON Patch operations.
     Patch(Expression),
 }
 
@@ -34,7 +34,7 @@ enum Mutation {
 pub struct MutationError(String);
 
 impl Mutating {
-    /// Reads the `spec` of a policy.
+    /// Compiles the `spec` of a policy.
     pub fn compile(spec: &Value) -> Mutating {
         let mut scope = Scope::new(Declarations {
             params: !spec["paramKind"].is_null(),
@@ -62,8 +62,8 @@ impl Mutating {
         self.conditions.evaluate_with(data, &self.variables)
     }
 
-    /// The object of `data` after all mutations, each of which sees what those before it have made. `kind` is the one in
-    /// whose form it is.
+    /// Applies all mutations in order to the object in `data` and returns the result. `kind` is the kind and API
+    /// version that the object is encoded in.
     pub fn mutate(&self, kind: &Kind, data: &AdmissionInput<'_>) -> Result<Value, MutationError> {
         let mut object = data.object.clone();
         for mutation in &self.mutations {
@@ -106,7 +106,7 @@ impl Mutation {
                 None => return Ok(data.object.clone()),
             },
         };
-        // It stays the object that it is.
+        // A mutation must not change the object's `apiVersion` or `kind`.
         for (field, before, after) in [
             (
                 "apiVersion",
@@ -128,7 +128,8 @@ impl Mutation {
     }
 }
 
-/// The object after the steps of a patch; none where a step that only tests says that the patch is not for this object.
+/// Applies JSON Patch operations to the object. Returns `None` if a `test` operation fails, which means that the patch
+/// does not apply to this object.
 fn apply_json_patch(object: &Value, operations: &Value) -> Result<Option<Value>, String> {
     let mut patched = object.clone();
     for operation in items(operations) {

@@ -1,10 +1,12 @@
+//! Tests for admission policy evaluation, match conditions and request matching.
+
 use serde_json::{Value, json};
 use trireme_cel::{CelAuthorizer, CheckAttributes};
 
 use super::*;
 use crate::kinds::{self, Kind, Kinds};
 
-/// Allows everybody to get pods, and nothing else.
+/// An authorizer that only allows `get` on pods.
 #[derive(Debug)]
 struct GetPodsAuthorizer;
 
@@ -18,7 +20,7 @@ impl CelAuthorizer for GetPodsAuthorizer {
 
 static NULL: Value = Value::Null;
 
-/// What expressions are told about a request for this object.
+/// Builds the CEL input for a request on `object`.
 fn admission_input<'a>(
     object: &'a Value,
     request: &'a Value,
@@ -93,7 +95,7 @@ fn evaluation_error_follows_failure_policy() {
     let message = "expression 'object.spec.missing == 1' resulted in error: no such key: missing";
     assert_eq!(with("Fail").failures[0].message, message);
     assert!(with("Ignore").failures.is_empty());
-    // Nobody is held up by a variable that nobody asks for.
+    // An unused variable is never evaluated, so its error does not deny the request.
     let spec = json!({"variables": [{"name": "bad", "expression": "object.spec.missing"}],
         "validations": [{"expression": "true"}]});
     assert_eq!(
@@ -193,7 +195,7 @@ fn apply_configuration_is_merged_into_object() {
     let containers = result["spec"]["containers"].as_array().unwrap();
     assert_eq!(containers.len(), 2);
     assert!(containers.iter().any(|it| it["name"] == "side"));
-    // Replacing a list as a whole would lose what others have put there.
+    // Replacing an atomic list would drop the entries of other writers.
     let list = "Object{spec: Object.spec{containers: [Object.spec.containers{name: 'main', command: ['a']}]}}";
     let error = applied(list).unwrap_err();
     assert!(error.contains("may not mutate atomic arrays"), "{error}");
@@ -208,7 +210,7 @@ fn json_patch_mutation_is_applied() {
         "JSONPatch{op: 'add', path: '/metadata/labels/' + jsonpatch.escapeKey('a/b'), value: 'c'}";
     let result = patched(&format!("[{label}]")).unwrap();
     assert_eq!(result["metadata"]["labels"]["a/b"], "c");
-    // Who tests for something else means another object.
+    // A failed `test` operation skips the whole patch.
     let test = "JSONPatch{op: 'test', path: '/metadata/name', value: 'b'}";
     let unchanged = patched(&format!("[{test}, {label}]")).unwrap();
     assert_eq!(unchanged["metadata"]["labels"], json!({"x": "y"}));
@@ -242,7 +244,7 @@ fn rules_and_selectors_match_requests() {
     assert_eq!(matched(rule(json!(["*"]), "*"), "status", &pod), None);
     assert_eq!(matched(rule(json!(["pods/*"]), "*"), "status", &pod), yes);
     assert_eq!(matched(rule(json!(["pods"]), "Cluster"), "", &pod), None);
-    // The same objects in another version.
+    // The same resource in an equivalent API version.
     let scaler = [
         kinds::HORIZONTAL_POD_AUTOSCALER.clone(),
         kinds::HORIZONTAL_POD_AUTOSCALER_V1.clone(),

@@ -1,5 +1,5 @@
-//! Where the expressions of a policy do not fit the kinds that it is about. Such a policy is accepted, since kinds change,
-//! and its status says what is wrong.
+//! Type checking of ValidatingAdmissionPolicy expressions against the kinds that the policy matches. Kinds can change,
+//! so a policy with type errors is accepted and the errors are reported in its status.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,11 +13,11 @@ use crate::schema::tree::{self, Container, Tree};
 use crate::schema::{self, Schema};
 use crate::validate::{items, text};
 
-/// Kinds that one policy is held against.
+/// Maximum number of kinds that one policy is type-checked against.
 const MAX_CHECKED_KINDS: usize = 10;
 const METADATA: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";
 
-/// The `expressionWarnings` of a ValidatingAdmissionPolicy.
+/// Returns the `expressionWarnings` for the status of a ValidatingAdmissionPolicy.
 pub fn check_types(kinds: &Kinds, policy: &Value) -> Vec<Value> {
     let spec = &policy["spec"];
     let param_kind = &spec["paramKind"];
@@ -60,7 +60,7 @@ pub fn check_types(kinds: &Kinds, policy: &Value) -> Vec<Value> {
     warnings
 }
 
-/// The kinds that a policy names, without those that it only covers by `*`.
+/// Returns the kinds that a policy's rules name explicitly. Wildcards are skipped.
 fn matched_kinds<'a>(kinds: &'a Kinds, spec: &Value) -> Vec<&'a Kind> {
     let mut found: Vec<&Kind> = Vec::new();
     for rule in items(&spec["matchConstraints"]["resourceRules"]) {
@@ -83,7 +83,7 @@ fn matched_kinds<'a>(kinds: &'a Kinds, spec: &Value) -> Vec<&'a Kind> {
     found
 }
 
-/// The type of a kind's objects.
+/// Returns the CEL type of a kind's objects.
 fn type_of(kind: &Kind) -> Type {
     let types = tree::tree();
     let mut fields = match kind.schema() {
@@ -116,7 +116,8 @@ fn insert(fields: &mut BTreeMap<String, Field>, name: &str, shape: Shape) {
     fields.insert(name.to_owned(), field);
 }
 
-/// The fields of a type. `within` are those around it: schemas of definitions contain themselves.
+/// Returns the fields of a built-in type. `ancestors` lists the enclosing types, to stop at recursive types such as CRD
+/// schemas.
 fn fields(types: &Tree, index: usize, ancestors: &mut Vec<usize>) -> BTreeMap<String, Field> {
     ancestors.push(index);
     let mut all = BTreeMap::new();
@@ -150,7 +151,7 @@ fn shape(types: &Tree, of: tree::Shape, ancestors: &mut Vec<usize>) -> Shape {
             Arc::new(Shape::of(ShapeKind::String)),
             ListSemantics::Atomic,
         ),
-        // Objects are shown as they are written: times and quantities are text, which functions read.
+        // Expressions see objects as JSON, so timestamps and quantities are strings that CEL functions must parse.
         _ => return Shape::clone(&ANY),
     })
 }

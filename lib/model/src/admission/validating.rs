@@ -1,4 +1,4 @@
-//! What a ValidatingAdmissionPolicy says of a request.
+//! ValidatingAdmissionPolicy evaluation: validations and audit annotations for one request.
 
 use serde_json::Value;
 use trireme_cel::Value as Found;
@@ -9,9 +9,9 @@ use super::expression::{Declarations, ExpectedType, Expression, Scope, Variable}
 use super::fails_closed;
 use crate::validate::{items, text};
 
-/// Longest message that an expression may make.
+/// Maximum length in bytes of the result of a `messageExpression`.
 const MAX_MESSAGE_BYTES: usize = 5 * 1024;
-/// Longest note for the audit.
+/// Maximum length in bytes of an audit annotation value.
 const MAX_AUDIT_ANNOTATION_BYTES: usize = 10 * 1024;
 
 #[derive(Debug)]
@@ -31,24 +31,24 @@ struct Validation {
     reason: String,
 }
 
-/// What speaks against a request. What is done about it, the binding says.
+/// A failed validation. The binding's `validationActions` determine its effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ValidationFailure {
-    /// Of the validation in its policy.
+    /// The index of the validation in its policy.
     pub index: usize,
     pub message: String,
-    /// `Invalid`, `Forbidden` or the like.
+    /// The status reason, such as `Invalid` or `Forbidden`.
     pub reason: String,
-    /// The policy could not judge, which is no fault of the request.
+    /// True if the policy failed to evaluate, as opposed to the request violating it.
     pub is_evaluation_error: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PolicyOutcome {
     pub failures: Vec<ValidationFailure>,
-    /// For the audit, by name.
+    /// Audit annotations as key-value pairs.
     pub audit_annotations: Vec<(String, String)>,
-    /// Notes that could not be made. They refuse the request whatever the binding says.
+    /// Errors from evaluating audit annotations. They deny the request regardless of the binding's actions.
     pub annotation_errors: Vec<String>,
 }
 
@@ -62,7 +62,7 @@ fn evaluation_error(index: usize, message: String) -> ValidationFailure {
 }
 
 impl Validating {
-    /// Reads the `spec` of a policy.
+    /// Compiles the `spec` of a policy.
     pub fn compile(spec: &Value) -> Validating {
         let declarations = Declarations {
             params: !spec["paramKind"].is_null(),
@@ -71,7 +71,7 @@ impl Validating {
         };
         let mut scope = Scope::new(declarations);
         let variables = scope.add(items(&spec["variables"]));
-        // Who is told why has no business in asking for permissions.
+        // A `messageExpression` has no access to `authorizer`.
         let mut message_scope = Scope::new(Declarations {
             authorizer: false,
             ..declarations
@@ -134,7 +134,7 @@ impl Validating {
                 Err(_) => {}
             }
         }
-        // They have a budget of their own.
+        // Audit annotations have a separate cost budget.
         let mut evaluator = Evaluator::new(data, &self.variables, POLICY_COST_BUDGET);
         for (name, expression) in &self.audit_annotations {
             match evaluator.run(expression) {
@@ -153,7 +153,7 @@ impl Validating {
 }
 
 impl Validation {
-    /// What is said when it does not hold.
+    /// Returns the message to report when this validation fails.
     fn failure_message<'a>(&'a self, evaluator: &mut Evaluator<'a>) -> String {
         let evaluated = self.message_expression.as_ref().and_then(|expression| {
             let Ok(Found::String(evaluated)) = evaluator.run(expression) else {

@@ -1,18 +1,18 @@
-//! Discovery and OpenAPI of several servers as those of one.
+//! Merges the discovery and OpenAPI documents of extension API servers into the local ones.
 
 use serde_json::{Map, Value, json};
 
 use crate::kinds::group_version;
 use crate::table::cells::{list, string};
 
-/// What another server serves of one group and version.
+/// Discovery data for one group version that an extension API server serves.
 #[derive(Clone, Debug)]
 pub struct RemoteGroupVersion {
     pub group: String,
     pub version: String,
-    /// Its `APIResourceList`, as it was last; `None` where it has never answered.
+    /// The most recent `APIResourceList`, or `None` if the server has never responded.
     pub resources: Option<Value>,
-    /// Whether it is as it is now.
+    /// False if the discovery data is stale.
     pub is_current: bool,
 }
 
@@ -20,7 +20,7 @@ fn string_list(value: &Value, field: &str) -> Value {
     list(value, field).to_vec().into()
 }
 
-/// Group, version and kind, of which the first two are empty where they are the resource's own.
+/// Returns a resource's `responseKind`. Group and version are empty if they are those of the resource itself.
 fn response_kind(resource: &Value) -> Value {
     json!({
         "group": string(resource, "group"),
@@ -36,7 +36,8 @@ fn scope(resource: &Value) -> &'static str {
     }
 }
 
-/// The resources of an `APIResourceList` as the aggregated form has them: parts stand in what they are parts of.
+/// Converts the resources of an `APIResourceList` to the aggregated discovery format, which nests subresources under
+/// their parent.
 fn resources(resource_list: &Value) -> Vec<Value> {
     let mut resources: Vec<Value> = Vec::new();
     for one in list(resource_list, "resources") {
@@ -46,7 +47,7 @@ fn resources(resource_list: &Value) -> Vec<Value> {
         };
         let existing = resources.iter().position(|it| it["resource"] == name);
         let index = existing.unwrap_or_else(|| {
-            // Metrics are parts of what is served elsewhere.
+            // The parent may be missing: metrics APIs list only subresources of resources that are served elsewhere.
             resources.push(json!({
                 "resource": name,
                 "responseKind": {"group": "", "version": "", "kind": ""},
@@ -84,7 +85,7 @@ fn resources(resource_list: &Value) -> Vec<Value> {
     resources
 }
 
-/// Puts an entry of a list into the place of the one with the same name, or behind all.
+/// Replaces the entry that has the same value in `field`, or appends the entry if there is none.
 fn upsert(entries: &mut Value, field: &str, entry: Value) {
     let Some(entries) = entries.as_array_mut() else {
         return;
@@ -98,7 +99,7 @@ fn upsert(entries: &mut Value, field: &str, entry: Value) {
     }
 }
 
-/// Adds to an `APIGroupDiscoveryList`.
+/// Adds remote group versions to an `APIGroupDiscoveryList`.
 pub fn add_aggregated(document: &mut Value, parts: &[RemoteGroupVersion]) {
     for part in parts {
         let version = json!({
@@ -120,7 +121,7 @@ pub fn add_aggregated(document: &mut Value, parts: &[RemoteGroupVersion]) {
     }
 }
 
-/// Adds a version to an `APIGroup`, which may have to be made.
+/// Adds a version to an `APIGroup`, creating the group if it is null.
 fn add_version(group: &mut Value, part: &RemoteGroupVersion) {
     let version = json!({
         "groupVersion": group_version(&part.group, &part.version),
@@ -132,7 +133,7 @@ fn add_version(group: &mut Value, part: &RemoteGroupVersion) {
     upsert(&mut group["versions"], "version", version);
 }
 
-/// Adds to an `APIGroupList`.
+/// Adds remote group versions to an `APIGroupList`.
 pub fn add_groups(document: &mut Value, parts: &[RemoteGroupVersion]) {
     let Some(groups) = document["groups"].as_array_mut() else {
         return;
@@ -152,7 +153,7 @@ pub fn add_groups(document: &mut Value, parts: &[RemoteGroupVersion]) {
     }
 }
 
-/// An `APIGroup` with what others serve of it; `None` where nobody serves any.
+/// Returns an `APIGroup` with both local and remote versions, or `None` if the group is not served at all.
 pub fn group(local: Option<Value>, name: &str, parts: &[RemoteGroupVersion]) -> Option<Value> {
     let mut group = local.unwrap_or_default();
     for part in parts.iter().filter(|part| part.group == name) {
@@ -166,10 +167,11 @@ pub fn group(local: Option<Value>, name: &str, parts: &[RemoteGroupVersion]) -> 
     Some(group)
 }
 
-/// What another server's OpenAPI v2 document says of one group and version, with its types.
+/// Extracts the paths of one group version, and the type definitions, from an extension API server's OpenAPI v2
+/// document.
 pub fn extract_openapi(document: &Value, group: &str, version: &str) -> Value {
     let root = format!("/apis/{group}/{version}/");
-    // Not the group's own page, which is described nowhere else either.
+    // Skip the discovery path of the group version, which is omitted for local groups too.
     let is_own = |path: &str| {
         path.strip_prefix(&root)
             .is_some_and(|rest| !rest.is_empty())

@@ -1,8 +1,9 @@
-//! The way from `kubectl apply` to `kubectl apply --server-side`, and back.
+//! Migration between client-side `kubectl apply` and `kubectl apply --server-side`, in both directions.
 //!
-//! Client-side apply leaves the configuration that it applied in an annotation. kubectl's server-side apply takes over,
-//! without a conflict, what that configuration set and nobody has changed since, and keeps the annotation up to
-//! date, so that client-side apply still knows what to remove. Both only under kubectl's own name, as in Kubernetes.
+//! Client-side apply stores its configuration in the `last-applied-configuration` annotation. A server-side apply by
+//! kubectl takes over, without conflicts, the fields that this configuration set and that have not changed since. It
+//! also updates the annotation, so that a later client-side apply knows which fields to remove. As in Kubernetes, both
+//! apply only to the field manager `kubectl`.
 
 use serde_json::Value;
 
@@ -14,12 +15,12 @@ use crate::meta;
 use crate::schema::{self, FieldValidation};
 use crate::validate::ANNOTATIONS_MAX_BYTES;
 
-/// The field manager of `kubectl apply --server-side`, unless the user names another.
+/// The default field manager of `kubectl apply --server-side`.
 pub(super) const KUBECTL: &str = "kubectl";
 
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
-/// The fields that client-side apply set and that still are as it set them.
+/// Returns the fields that client-side apply set and that still have those values.
 pub(super) fn last_applied(kind: &Kind, live: &Value) -> FieldSet {
     let text = meta::annotation(live, LAST_APPLIED).unwrap_or_default();
     let Ok(mut last) = serde_json::from_str::<Value>(text) else {
@@ -42,7 +43,7 @@ pub(super) fn last_applied(kind: &Kind, live: &Value) -> FieldSet {
     set
 }
 
-/// Writes what is applied into the annotation, where client-side apply has left one.
+/// Writes the applied configuration to the `last-applied-configuration` annotation, if the object has that annotation.
 pub(super) fn update_last_applied(object: &mut Value, applied: &Value) {
     if meta::annotation(object, LAST_APPLIED).is_none_or(str::is_empty) {
         return;

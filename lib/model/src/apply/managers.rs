@@ -1,4 +1,4 @@
-//! Who owns which fields: `metadata.managedFields` read, changed and written.
+//! Field managers: parsing, updating and serializing `metadata.managedFields`.
 
 use std::collections::BTreeMap;
 
@@ -8,8 +8,8 @@ use super::set::FieldSet;
 use crate::meta;
 use crate::status::abbreviated;
 
-/// Managers that only update are remembered up to this many, as in Kubernetes; the oldest are then
-/// merged into one, so that the list cannot grow with every new client name.
+/// Maximum number of `Update` managers per object, as in Kubernetes. Beyond it the oldest are merged into one, so that
+/// the list does not grow with every new client name.
 pub const MAX_UPDATE_MANAGERS: usize = 10;
 
 /// The name under which the oldest update managers are merged.
@@ -21,13 +21,13 @@ pub(super) enum Operation {
     Update,
 }
 
-/// What tells managers apart.
+/// The identity of a field manager.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Manager {
     pub name: String,
     pub operation: Operation,
     pub subresource: String,
-    /// Empty for appliers: they are the same in every version.
+    /// Empty for `Apply` managers, whose identity does not depend on the API version.
     pub api_version: String,
 }
 
@@ -50,7 +50,7 @@ impl Manager {
         }
     }
 
-    /// As conflicts name it.
+    /// Formats the manager for a conflict message.
     pub fn describe(&self) -> String {
         let mut text = format!("{:?}", abbreviated(&self.name));
         if !self.subresource.is_empty() {
@@ -106,7 +106,7 @@ impl Managers {
         Managers(managers)
     }
 
-    /// Whether both say the same of every field, whatever the times.
+    /// Returns true if both record the same ownership, ignoring timestamps.
     pub fn same_fields(&self, other: &Managers) -> bool {
         self.0.len() == other.0.len()
             && self.0.iter().all(|(manager, mine)| {
@@ -116,7 +116,7 @@ impl Managers {
             })
     }
 
-    /// What any manager owns.
+    /// Returns all fields that any manager owns.
     pub fn union(&self) -> FieldSet {
         let mut all = FieldSet::default();
         for ownership in self.0.values() {
@@ -125,7 +125,7 @@ impl Managers {
         all
     }
 
-    /// Takes paths away from everyone but `keeper`, and forgets who then owns nothing.
+    /// Removes the paths in `set` from every manager except `keeper`, and drops managers that are left without fields.
     pub fn take_from_others(&mut self, keeper: &Manager, set: &FieldSet) {
         for (manager, ownership) in &mut self.0 {
             if manager != keeper {
@@ -192,7 +192,7 @@ impl Managers {
                     "apiVersion": ownership.api_version,
                     "fieldsType": "FieldsV1",
                 });
-                // The macro would copy it.
+                // Assigned separately because `json!` would copy the value.
                 entry["fieldsV1"] = ownership.set.to_json();
                 if !ownership.time.is_empty() {
                     entry["time"] = ownership.time.into();

@@ -1,7 +1,7 @@
-//! Sets of field paths, in the form that `metadata.managedFields` keeps them (FieldsV1).
+//! Sets of field paths, and their FieldsV1 encoding in `metadata.managedFields`.
 //!
-//! A path element is written as FieldsV1 writes it: `f:name` for a field, `k:{"name":"a"}` for a
-//! list item told apart by keys, `v:"a"` for an item of a set.
+//! Path elements use the FieldsV1 syntax: `f:name` for a field, `k:{"name":"a"}` for a list item identified by keys,
+//! `v:"a"` for an item of a set.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -10,15 +10,14 @@ use serde_json::{Map, Value};
 
 use crate::status::abbreviated;
 
-/// A tree of paths; `member` says whether the path that ends here is in the set.
+/// A tree of field paths. `member` is true if the path that ends at this node is in the set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct FieldSet {
     pub member: bool,
     pub children: BTreeMap<String, FieldSet>,
 }
 
-/// Deepest nesting read from `managedFields`: deeper than any kind's fields, shallow enough that
-/// recursion is safe.
+/// Maximum nesting depth parsed from `managedFields`. It exceeds the depth of any kind and keeps recursion safe.
 const MAX_DEPTH: usize = 64;
 
 pub(super) fn field_element(name: &str) -> String {
@@ -38,7 +37,7 @@ pub(super) fn key_element(keys: &Map<String, Value>) -> String {
 }
 
 impl FieldSet {
-    /// The set that holds only the path ending here.
+    /// Returns the set that contains only the path ending at this node.
     pub fn leaf() -> FieldSet {
         FieldSet {
             member: true,
@@ -69,7 +68,7 @@ impl FieldSet {
         }
     }
 
-    /// [`FieldSet::union`] with a set that nobody needs any more.
+    /// Like [`FieldSet::union`], but consumes `other` to avoid a copy.
     pub fn absorb(&mut self, other: FieldSet) {
         match self.is_empty() {
             true => *self = other,
@@ -77,7 +76,7 @@ impl FieldSet {
         }
     }
 
-    /// Removes fields with all below them.
+    /// Removes the named fields and their descendants.
     pub fn remove_fields(&mut self, names: &[&str]) {
         let is_named = |element: &str| {
             element
@@ -87,7 +86,7 @@ impl FieldSet {
         self.children.retain(|element, _| !is_named(element));
     }
 
-    /// Removes exactly the paths of `other`; what lies below them stays.
+    /// Removes exactly the paths in `other`, keeping their descendants.
     pub fn difference(&mut self, other: &FieldSet) {
         if other.member {
             self.member = false;
@@ -124,7 +123,7 @@ impl FieldSet {
         common
     }
 
-    /// Reads FieldsV1; what it cannot understand it leaves out.
+    /// Parses FieldsV1, skipping malformed parts.
     pub fn from_json(fields: &Value) -> FieldSet {
         FieldSet::read(fields, false, MAX_DEPTH)
     }
@@ -134,7 +133,7 @@ impl FieldSet {
             return FieldSet::default();
         };
         let mut set = FieldSet {
-            // An empty object stands for the path itself, except at the root.
+            // An empty object means that the path itself is a member, except at the root.
             member: below_root && (map.is_empty() || map.contains_key(".")),
             children: BTreeMap::new(),
         };
@@ -148,7 +147,7 @@ impl FieldSet {
         set
     }
 
-    /// Writes FieldsV1.
+    /// Serializes the set as FieldsV1.
     pub fn to_json(&self) -> Value {
         let mut map = Map::new();
         if self.member && !self.children.is_empty() {
@@ -165,7 +164,7 @@ impl FieldSet {
         usize::from(self.member) + self.children.values().map(FieldSet::len).sum::<usize>()
     }
 
-    /// Returns the first `limit` paths as people read them: `.spec.containers[name="a"].image`.
+    /// Returns the first `limit` paths in human-readable form, such as `.spec.containers[name="a"].image`.
     pub fn paths(&self, limit: usize) -> Vec<String> {
         let mut paths = Vec::new();
         self.collect("", limit, &mut paths);
@@ -186,7 +185,7 @@ impl FieldSet {
     }
 }
 
-/// A path element as people read it.
+/// Formats a path element in human-readable form.
 pub(super) fn readable(element: &str) -> String {
     match element.split_once(':') {
         Some(("f", name)) => format!(".{name}"),

@@ -1,4 +1,4 @@
-//! Apply and ownership, after the documented behaviour of Kubernetes.
+//! Tests of server-side apply and field ownership against the documented behaviour of Kubernetes.
 
 use serde_json::{Value, json};
 
@@ -75,7 +75,7 @@ fn first_apply_records_managed_fields() {
 fn apply_is_idempotent() {
     let config = deployment(Some(3), "web:1");
     let mut live = applied(kinds::DEPLOYMENT, None, &config, "me");
-    // What the server adds: defaults and identity.
+    // Add the metadata and defaults that the server would set.
     live["metadata"]["uid"] = "u".into();
     live["metadata"]["resourceVersion"] = "7".into();
     live["metadata"]["creationTimestamp"] = "2023-11-14T22:13:21Z".into();
@@ -152,7 +152,7 @@ fn conflict_message_matches_kubernetes() {
     assert!(theirs["f:spec"].get("f:selector").is_some());
 }
 
-/// What `kubectl apply` on the client's side leaves.
+/// Returns the object as client-side `kubectl apply` would store it.
 fn client_side(config: &Value) -> Value {
     let mut object = config.clone();
     let text = config.to_string();

@@ -1,5 +1,5 @@
-//! Walks over values along their shapes: which paths a value sets, how two values differ, how an
-//! applied value merges into a live one, and what is pruned afterwards.
+//! Schema-guided traversals for server-side apply: computing a value's field set, comparing two values, merging an
+//! applied value into a live one, and pruning.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,17 +8,17 @@ use serde_json::{Map, Value};
 use super::set::{FieldSet, field_element, key_element, readable, value_element};
 use crate::patch::shape::{self, Fields, List, Shape};
 
-/// How a value of a given shape is walked.
+/// How a value is traversed, according to its schema.
 enum View<'a, 's> {
-    /// Field by field.
+    /// An object, traversed field by field.
     Fields(&'a Map<String, Value>, Fields<'s>),
-    /// Item by item; the index says where an element is.
+    /// An associative list or a set, traversed item by item. The map gives the position of each path element.
     Items(&'a [Value], BTreeMap<String, usize>, Option<List<'s>>),
-    /// As a whole.
+    /// An atomic value, which is not traversed.
     Atomic,
 }
 
-/// An item of a list that has keys lacks all of them, or two items have the same.
+/// Error message for an associative list in which an item has none of the key fields, or two items have the same key.
 pub(super) type ListKeyError = String;
 
 fn view<'a, 's>(value: &'a Value, shape: Option<Shape<'s>>) -> Result<View<'a, 's>, ListKeyError> {
@@ -29,7 +29,7 @@ fn view<'a, 's>(value: &'a Value, shape: Option<Shape<'s>>) -> Result<View<'a, '
         (Value::Array(items), Some(Shape::Items(list))) => {
             let mut index = BTreeMap::new();
             for (position, item) in items.iter().enumerate() {
-                // Other writes than apply may have repeated a key: the first item stands for it.
+                // Writes other than apply may have stored duplicate keys. The first item wins.
                 index.entry(item_element(item, list)?).or_insert(position);
             }
             View::Items(items, index, Some(list))
@@ -48,7 +48,7 @@ fn view<'a, 's>(value: &'a Value, shape: Option<Shape<'s>>) -> Result<View<'a, '
 
 fn item_element(item: &Value, list: List<'_>) -> Result<String, ListKeyError> {
     let mut keys = Map::new();
-    // The map sorts them, as `k:{…}` writes them.
+    // The map sorts the keys, as the `k:{…}` syntax requires.
     for key in list.keys() {
         let value = match (item.get(key), list.default_key(key)) {
             (Some(value), _) if !value.is_null() => value.clone(),
@@ -66,7 +66,7 @@ fn item_element(item: &Value, list: List<'_>) -> Result<String, ListKeyError> {
     Ok(key_element(&keys))
 }
 
-/// What tells an item from the others of a list that has been viewed.
+/// Returns the path element that identifies an item. The list must already have passed [`view`].
 fn element(item: &Value, list: Option<List<'_>>) -> String {
     match list {
         Some(list) => item_element(item, list).unwrap_or_default(),
@@ -78,7 +78,8 @@ fn item_shape(list: Option<List<'_>>) -> Option<Shape<'_>> {
     list.and_then(List::item)
 }
 
-/// Returns the paths that an applied value sets. A fault's path is built as it is returned, so success builds none.
+/// Returns the paths that an applied value sets. An error's path is built while the error propagates, so the success
+/// case builds no paths.
 pub(super) fn field_set(value: &Value, shape: Option<Shape<'_>>) -> Result<FieldSet, ListKeyError> {
     let mut set = FieldSet::default();
     match view(value, shape).map_err(|error| format!(": {error}"))? {
@@ -119,7 +120,7 @@ pub(super) fn field_set(value: &Value, shape: Option<Shape<'_>>) -> Result<Field
     Ok(set)
 }
 
-/// Every path in a value that was added or removed as a whole.
+/// Returns every path in a value, for values that were added or removed entirely.
 fn all_paths(value: &Value, shape: Option<Shape<'_>>) -> FieldSet {
     let mut set = FieldSet::leaf();
     match view(value, shape) {
@@ -143,7 +144,7 @@ fn all_paths(value: &Value, shape: Option<Shape<'_>>) -> FieldSet {
     set
 }
 
-/// Adds the paths of the lists and maps in an applied value that would replace what is there as a whole.
+/// Collects the paths of the atomic lists and maps in an applied value, which would replace the live values entirely.
 pub(super) fn collect_atomic_paths(
     value: &Value,
     shape: Option<Shape<'_>>,
@@ -167,7 +168,7 @@ pub(super) fn collect_atomic_paths(
     }
 }
 
-/// How one value differs from another.
+/// The paths that differ between two values.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Comparison {
     pub added: FieldSet,
@@ -194,7 +195,7 @@ pub(super) fn compare(old: &Value, new: &Value, shape: Option<Shape<'_>>) -> Com
     if old == new {
         return comparison;
     }
-    // A list whose items cannot be told apart is compared as a whole.
+    // A list whose items lack keys is compared as an atomic value.
     let views = (
         view(old, shape).unwrap_or(View::Atomic),
         view(new, shape).unwrap_or(View::Atomic),
@@ -230,7 +231,7 @@ pub(super) fn compare(old: &Value, new: &Value, shape: Option<Shape<'_>>) -> Com
     comparison
 }
 
-/// The same of those fields of two maps that count.
+/// Compares two objects, considering only the fields for which `include` returns true.
 pub(super) fn compare_fields(
     old: &Map<String, Value>,
     new: &Map<String, Value>,
@@ -261,7 +262,7 @@ pub(super) fn compare_fields(
     comparison
 }
 
-/// The live value, which is null where there is none, with the applied one merged into it.
+/// Merges the applied value into the live value, which is null if absent.
 pub(super) fn merge(live: &Value, applied: &Value, shape: Option<Shape<'_>>) -> Value {
     match view(applied, shape) {
         Ok(View::Fields(applied, fields)) => {
@@ -271,7 +272,7 @@ pub(super) fn merge(live: &Value, applied: &Value, shape: Option<Shape<'_>>) -> 
                 .filter(|(name, _)| !applied.contains_key(*name))
                 .map(|(name, value)| (name.clone(), value.clone()))
                 .collect();
-            // In a custom resource, and in what is no type at all, null is a value like others.
+            // In custom resources and untyped values, null is an ordinary value and does not delete the field.
             let is_typed = matches!(fields, Fields::Of(_) | Fields::Entries(_));
             for (name, value) in applied {
                 if !(value.is_null() && is_typed) {
@@ -298,7 +299,8 @@ pub(super) fn merge(live: &Value, applied: &Value, shape: Option<Shape<'_>>) -> 
             let is_foreign = |item: &&Value| !named.contains_key(&element(item, list));
             let mut merged = Vec::with_capacity(live.len() + applied.len());
             let mut passed = 0;
-            // The applied order. Others' items come as early as they can without overtaking one that both lists have.
+            // Use the order of the applied list. Items that only the live list has are placed as early as possible
+            // without moving ahead of an item that both lists have.
             for (at, position) in &order {
                 let until = shared
                     .peek()
@@ -319,7 +321,7 @@ pub(super) fn merge(live: &Value, applied: &Value, shape: Option<Shape<'_>>) -> 
     }
 }
 
-/// Removes what was in `last` and is in no manager's set any more.
+/// Removes the fields that are in `last` but are not owned by any manager.
 pub(super) fn prune(
     value: &mut Value,
     last: &FieldSet,
@@ -327,7 +329,7 @@ pub(super) fn prune(
     shape: Option<Shape<'_>>,
 ) {
     let managed_child = |element: &str| managed.and_then(|set| set.children.get(element));
-    // What has to be known of the value, without holding on to it.
+    // The parts of the view that do not borrow the value, so that it can be mutated.
     enum Layout<'a> {
         Fields(Fields<'a>),
         Items(BTreeMap<String, usize>, Option<List<'a>>),
@@ -345,7 +347,7 @@ pub(super) fn prune(
                     continue;
                 };
                 match managed_child(element) {
-                    // A field is named by whatever lies below it, so it goes with all of that.
+                    // No manager owns the field or anything below it, so remove the whole subtree.
                     None => {
                         map.remove(name);
                     }

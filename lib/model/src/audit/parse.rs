@@ -1,4 +1,4 @@
-//! A policy's file, field by field.
+//! Parses and validates an audit policy file.
 
 use serde_json::{Map, Value};
 
@@ -9,7 +9,7 @@ use crate::validate::name::subdomain;
 
 const API_VERSION: &str = "audit.k8s.io/v1";
 
-/// Reads the fields of one map, and takes what is wrong with them.
+/// Consumes the fields of one map and collects their validation errors.
 struct Fields<'a> {
     map: Map<String, Value>,
     path: String,
@@ -101,7 +101,7 @@ impl<'a> Fields<'a> {
         stages
     }
 
-    /// What nobody has asked for is unknown.
+    /// Reports every field that was not consumed as unknown.
     fn finish(self) {
         let Fields { map, path, errors } = self;
         for field in map.into_iter().map(|(field, _)| field) {
@@ -130,7 +130,7 @@ pub fn policy(text: &str) -> Result<Policy, Vec<FieldError>> {
             fields.errors.push(error);
         }
     }
-    // Kubernetes has it on every object, and reads nothing there.
+    // Kubernetes accepts `metadata` in a policy and ignores it.
     fields.map.remove("metadata");
     let rules = fields.list("rules");
     if rules.is_empty() {

@@ -1,4 +1,4 @@
-//! The file as it is written. What is not known in it is an error.
+//! The serialized format of an AuthenticationConfiguration. Unknown fields are errors.
 
 use serde::Deserialize;
 
@@ -70,7 +70,7 @@ pub(super) struct Mappings {
     pub extra: Vec<Extra>,
 }
 
-/// Of `uid`, which takes no prefix, too.
+/// A claim mapping. Also used for `uid`, which does not accept a prefix.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default, deny_unknown_fields)]
 pub(super) struct Mapping {

@@ -1,4 +1,4 @@
-//! From what a token claims to a user.
+//! Maps the claims of a verified token to a user.
 
 use serde_json::{Map, Value, json};
 use trireme_cel::{self as cel, EvalError, Meter, Program};
@@ -6,7 +6,7 @@ use trireme_cel::{self as cel, EvalError, Meter, Program};
 use super::validate::USER;
 use super::{Issuer, Rule, Source, User};
 
-/// Most that one expression may cost, as Kubernetes counts.
+/// Cost limit for one expression, in Kubernetes' CEL cost units.
 const MAX_COST: u64 = 1_000_000;
 
 fn evaluate<'a>(
@@ -31,7 +31,7 @@ fn check_rules(rules: &[Rule], variable: &str, value: &cel::Value<'_>) -> Result
     Ok(())
 }
 
-/// A claim that must be a text.
+/// Returns a claim that must be present and a string.
 fn string_claim<'a>(claims: &'a Value, name: &str) -> Result<&'a str, String> {
     match claims.get(name) {
         Some(Value::String(text)) => Ok(text),
@@ -46,10 +46,10 @@ fn string_claim<'a>(claims: &'a Value, name: &str) -> Result<&'a str, String> {
 pub struct ClaimError(String);
 
 impl Issuer {
-    /// The user that this is claimed of.
+    /// Returns the user that the claims map to.
     ///
     /// # Errors
-    /// Which claim or rule stands against it.
+    /// Names the claim or rule that rejects the token.
     pub fn user(&self, claims: &Value) -> Result<User, ClaimError> {
         self.map_claims(claims).map_err(ClaimError)
     }
@@ -133,7 +133,8 @@ impl Issuer {
     }
 }
 
-/// One group is as a list of one; who claims none has none.
+/// Returns the prefixed groups in a claim. A single string counts as a list of one, and a missing claim as an empty
+/// list.
 fn groups(claim: Option<&Value>, prefix: &str) -> Result<Vec<String>, String> {
     let all = match claim {
         None => return Ok(Vec::new()),

@@ -1,4 +1,4 @@
-//! Files, and whom tokens are for by them.
+//! Tests for AuthenticationConfiguration validation and claim mapping.
 
 use serde_json::{Value, json};
 

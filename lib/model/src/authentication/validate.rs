@@ -1,4 +1,4 @@
-//! What the file may say, in Kubernetes' words, and what it says as programs.
+//! Validates an AuthenticationConfiguration with Kubernetes' error messages, and compiles its CEL expressions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock};
@@ -13,11 +13,11 @@ use crate::kinds::Errors;
 use crate::status::FieldError;
 use crate::validate::{is_bundle, name};
 
-/// Most issuers of a file.
+/// Maximum number of issuers in a configuration.
 const MAX_ISSUERS: usize = 64;
 const BOTH_SET_MESSAGE: &str = "claim and expression can't both be set";
 
-/// What expressions know of a user.
+/// The CEL type of the `user` variable.
 pub(super) static USER: LazyLock<Arc<Shape>> = LazyLock::new(|| {
     let text = || Shape::of(ShapeKind::String);
     let texts = || Shape::of(ShapeKind::List(Arc::new(text()), ListSemantics::Atomic));
@@ -180,7 +180,7 @@ fn issuer(jwt: Jwt, cluster_issuer: &str, path: &str, errors: &mut Errors) -> Is
     }
 }
 
-/// Complains about what cannot be asked by HTTPS.
+/// Validates that a URL is a plain HTTPS URL without credentials, query or fragment.
 fn validate_https_url(url: &str, path: &str, errors: &mut Errors) {
     let mut reject = |detail: &str| errors.push(FieldError::invalid(path, url, detail));
     let Some(rest) = url.strip_prefix("https://") else {
@@ -228,7 +228,7 @@ fn audiences(audiences: &[String], policy: &str, path: &str, errors: &mut Errors
     errors.push(FieldError::invalid(path, policy, detail));
 }
 
-/// Claims that must have a value, and expressions that must hold.
+/// Validates `claimValidationRules`. Returns the required claim values and the compiled expressions.
 fn claim_rules(
     rules: Vec<ClaimRule>,
     path: &str,
@@ -388,7 +388,7 @@ fn extra(extra: Vec<Extra>, path: &str, errors: &mut Errors) -> Vec<(String, Pro
     compiled
 }
 
-/// Keys name the domain of whoever reads them.
+/// Validates the key of an extra mapping, which must be a lowercase, domain-prefixed path.
 fn extra_key(key: &str, path: &str, errors: &mut Errors) {
     for problem in name::domain_path(key) {
         errors.push(FieldError::invalid(path, key, problem));
@@ -404,7 +404,7 @@ fn extra_key(key: &str, path: &str, errors: &mut Errors) {
     }
 }
 
-/// An expression that says yes or no.
+/// Compiles an expression that must evaluate to a boolean.
 fn compile_predicate(
     expression: &str,
     path: &str,
@@ -420,7 +420,7 @@ fn compile_predicate(
     None
 }
 
-/// An expression about a user, or about what is claimed of him.
+/// Compiles an expression over `user` if `of_user` is true, and over `claims` otherwise.
 fn compile(expression: &str, path: &str, of_user: bool, errors: &mut Errors) -> Option<Program> {
     let variable = match of_user {
         true => ("user", Type::Object(USER.clone())),

@@ -6,11 +6,11 @@ use super::{child, default, default_text, each, text};
 use crate::meta::map_mut;
 use crate::quantity::Quantity;
 
-/// Permission bits of projected files: 0644.
+/// The default mode of files in projected volumes: 0644.
 const FILE_MODE: i64 = 420;
 
-/// A pod gets, beyond what a template gets, requests equal to its limits, host ports on the host's network, and
-/// service links.
+/// Applies the defaults of a Pod. In addition to the template defaults, requests default to limits, host ports default
+/// to container ports with `hostNetwork`, and service links are enabled.
 pub fn pod(object: &mut Value) {
     let spec = child(object, "spec");
     default(spec, "enableServiceLinks", true);
@@ -42,7 +42,7 @@ pub fn pod(object: &mut Value) {
     self::spec(spec);
 }
 
-/// A pod that has resources as a whole asks for what its containers ask for together, else for as much as it may use.
+/// Defaults pod-level resource requests to the sum of the container requests, or else to the pod-level limit.
 fn default_pod_level_requests(spec: &mut Map<String, Value>) {
     let containers: Vec<Value> = each(Some(spec), "containers")
         .map(|it| it.clone())
@@ -83,14 +83,14 @@ fn requests_from_limits(container: &mut Map<String, Value>) {
     }
 }
 
-/// Defaults of a pod's or a template's `spec`.
+/// Applies the defaults to the `spec` of a pod or pod template.
 pub fn spec(spec: &mut Map<String, Value>) {
     default_text(spec, "restartPolicy", "Always");
     default_text(spec, "dnsPolicy", "ClusterFirst");
     default_text(spec, "schedulerName", "default-scheduler");
     default(spec, "terminationGracePeriodSeconds", 30);
     default(spec, "securityContext", json!({}));
-    // The deprecated name of the same field; both are always shown.
+    // `serviceAccount` is a deprecated alias of `serviceAccountName`. Both are always set.
     let account = match text(spec, "serviceAccountName") {
         "" => text(spec, "serviceAccount").to_owned(),
         name => name.to_owned(),
@@ -109,7 +109,8 @@ pub fn spec(spec: &mut Map<String, Value>) {
     }
 }
 
-/// `Always` for images that name no fixed version.
+/// Returns the default pull policy: `Always` for the tag `latest` or an image with neither tag nor digest, otherwise
+/// `IfNotPresent`.
 pub fn pull_policy(image: &str) -> &'static str {
     let (name, digest) = match image.split_once('@') {
         Some((name, _)) => (name, true),
@@ -160,7 +161,7 @@ fn probe(probe: &mut Map<String, Value>) {
         ("successThreshold", 1),
         ("failureThreshold", 3),
     ] {
-        // Zero is Go's "not said" for these.
+        // These fields are plain integers in Go, so zero means unset.
         if probe.get(field).and_then(Value::as_i64).unwrap_or(0) == 0 {
             probe.insert(field.to_owned(), value.into());
         }

@@ -1,9 +1,10 @@
-//! Fields that say the same whether they are empty or missing, as `readOnly: false` and `env: []` do.
+//! Normalizes zero values in fields for which empty and missing are equivalent, such as `readOnly: false` and `env:
+//! []`.
 //!
-//! Clients in Go cannot tell the two apart: they write an object back without such fields, and with empty structs that it did
-//! not have. That must be no change, or a pod could not be labelled and a Deployment would roll out. Other fields mean their
-//! zero (`replicas: 0`). `zeros.txt` has a line for each type with the fields of the first sort; `!` marks those that Go writes
-//! even when they are empty.
+//! Go clients cannot distinguish the two: they write an object back without such fields, and with empty structs that it
+//! did not have. This must not count as a change, or labelling a pod would fail and a Deployment would roll out. In
+//! other fields zero is meaningful (`replicas: 0`). `zeros.txt` lists the equivalent fields, one line per type; `!`
+//! marks those that Go serializes even when empty.
 
 use std::sync::OnceLock;
 
@@ -13,21 +14,22 @@ use crate::kinds::Kind;
 use crate::schema::Schema;
 use crate::schema::tree::{Container, Field, Shape, tree};
 
-/// Items among which one that has moved is looked for: each item of a list may cost as many comparisons.
+/// Maximum number of stored list items to search for an item that has moved. Each item of a list can cost this many
+/// comparisons.
 const MAX_MOVED_ITEM_SEARCH: usize = 64;
 
-/// What a field says when it is empty.
+/// The meaning of a field's zero value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Zero {
-    /// Something else than when it is missing.
+    /// Zero differs from missing.
     Significant,
-    /// Nothing, and Go leaves it out.
+    /// Zero equals missing, and Go omits it (`omitempty`).
     Omitted,
-    /// Nothing, but Go writes it.
+    /// Zero equals missing, but Go serializes it.
     Written,
 }
 
-/// The fields of the type at `index` in the tree.
+/// Returns the fields of the type at `index` in the type tree, each with the meaning of its zero value.
 pub(crate) fn fields(index: usize) -> impl Iterator<Item = (&'static Field, Zero)> {
     static ALL: OnceLock<Vec<Vec<Zero>>> = OnceLock::new();
     let zeros = ALL.get_or_init(read)[index].iter().copied();
@@ -75,7 +77,8 @@ pub(crate) fn is_zero(field: &Field, value: &Value) -> bool {
     }
 }
 
-/// Leaves out of `new` what says nothing. Where the stored object says nothing either, it is said in the same way.
+/// Removes meaningless zero values from `new`. If the field is also empty or missing in the stored object, the stored
+/// representation is kept.
 pub fn normalize(kind: &Kind, new: &mut Value, stored: Option<&Value>) {
     if let (Schema::Type(index), Value::Object(map)) = (kind.schema(), new) {
         normalize_struct(index, map, stored);
@@ -84,7 +87,7 @@ pub fn normalize(kind: &Kind, new: &mut Value, stored: Option<&Value>) {
 
 fn normalize_struct(index: usize, new: &mut Map<String, Value>, stored: Option<&Value>) {
     for (field, zero) in fields(index) {
-        // Null where the stored object has this struct without the field.
+        // `Some(Null)` if the stored object has this struct but not the field.
         let before = stored.map(|stored| &stored[field.name]);
         if let Shape::Struct(inner) | Shape::Or(inner, _) = field.shape {
             if field.inline {
@@ -112,7 +115,7 @@ fn normalize_nested(container: Container, index: usize, new: &mut Value, stored:
     match (container, new) {
         (_, Value::Array(items)) => {
             for (position, item) in items.iter_mut().enumerate() {
-                // Items that have names may have moved.
+                // Items with a name may have moved within the list.
                 let all = stored.and_then(Value::as_array).into_iter().flatten();
                 let mut candidates = stored
                     .and_then(|it| it.get(position))

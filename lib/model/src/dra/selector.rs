@@ -1,14 +1,14 @@
-//! Expressions that pick devices, and a device as they see it.
+//! CEL device selectors, and the `device` variable that they evaluate.
 
 use std::sync::{Arc, LazyLock};
 
 use serde_json::{Value as Json, json};
 use trireme_cel::{EvalError, Field, Meter, Program, Shape, ShapeKind, Type, Value};
 
-/// What one expression may cost for one device: Kubernetes' limit.
+/// Cost limit for evaluating one selector against one device, as in Kubernetes.
 const MAX_COST: u64 = 1_000_000;
 
-/// The variable `device`, with the sizes that a ResourceSlice allows.
+/// The CEL type of `device`, with the maximum sizes that a ResourceSlice allows.
 static DEVICE: LazyLock<Arc<Shape>> = LazyLock::new(|| {
     let sized = |form, count_max| {
         Arc::new(Shape {
@@ -35,12 +35,12 @@ static DEVICE: LazyLock<Arc<Shape>> = LazyLock::new(|| {
     sized(ShapeKind::Object(fields.into()), 0)
 });
 
-/// A device's attributes and capacities by their domains; those that name none are of the driver's.
+/// A device's attributes and capacities, grouped by domain. Unqualified names belong to the driver's domain.
 #[derive(Clone, Debug)]
 pub struct DeviceProperties(Json);
 
 impl DeviceProperties {
-    /// Of an item of a ResourceSlice's `spec.devices`.
+    /// Builds the properties from an item of a ResourceSlice's `spec.devices`.
     pub fn of(driver: &str, device: &Json) -> DeviceProperties {
         let mut properties = json!({
             "driver": driver,
@@ -57,7 +57,8 @@ impl DeviceProperties {
         DeviceProperties(properties)
     }
 
-    /// By `domain/name`; two are equal when type and value are.
+    /// Returns the attribute with the qualified name `domain/name`. Two attributes are equal if their types and values
+    /// are.
     pub fn attribute(&self, name: &str) -> Option<&Json> {
         let (domain, name) = name.split_once('/')?;
         self.0["attributes"][domain].get(name)
@@ -93,12 +94,12 @@ impl Selector {
         }
     }
 
-    /// Whether there can be a device for which it costs more than it may.
+    /// Returns true if the estimated worst-case cost exceeds the limit.
     pub fn exceeds_cost_limit(&self) -> bool {
         self.0.max_cost() > MAX_COST
     }
 
-    /// Whether it picks the device, and what finding out has cost.
+    /// Evaluates the selector for a device. Returns whether it matches, and the cost of the evaluation.
     pub fn matches(&self, device: &DeviceProperties) -> (Result<bool, SelectorError>, u64) {
         let meter = Meter::new(MAX_COST);
         let variables = vec![

@@ -57,7 +57,7 @@ const WORDS: [&str; 31] = [
     "cidrs",
 ];
 
-/// The same for parts of a name, compared without separators.
+/// Substrings that mark an annotation's name as access control. They are compared with separators removed.
 const FRAGMENTS: [&str; 19] = [
     "allowlist",
     "whitelist",
@@ -80,7 +80,7 @@ const FRAGMENTS: [&str; 19] = [
     "useprivateip",
 ];
 
-/// Names that contain one of the above and restrict no client.
+/// Names that contain one of `WORDS` or `FRAGMENTS` but do not restrict clients.
 const UNRELATED: [&str; 7] = [
     "limitwhitelist",
     "limitallowlist",
@@ -91,7 +91,7 @@ const UNRELATED: [&str; 7] = [
     "contentsecuritypolicy",
 ];
 
-/// Returns whether an annotation restricts who may reach an Ingress when its own controller serves it.
+/// Returns true if an annotation restricts access to an Ingress when its intended controller serves it.
 pub fn is_access_control(name: &str, value: &str) -> bool {
     let name = name.to_ascii_lowercase();
     let value = value.trim().to_ascii_lowercase();

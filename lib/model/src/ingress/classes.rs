@@ -1,4 +1,4 @@
-//! IngressClasses, present and deleted, and the controller that an Ingress belongs to by them.
+//! Determines the controller of an Ingress from current and deleted IngressClasses.
 
 use std::collections::BTreeMap;
 
@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use super::CONTROLLER;
 
-/// On Namespace `kube-system`: the classes that belonged to other controllers, as JSON. Admission writes it in the
-/// transaction that changes or deletes the class.
+/// Annotation on the Namespace `kube-system` that records, as JSON, the classes that belonged to other controllers.
+/// Admission writes it in the transaction that changes or deletes the class.
 pub const FORMER_CLASSES_ANNOTATION: &str = "trireme.dev/former-ingress-classes";
 
 /// An IngressClass that exists.
@@ -23,12 +23,12 @@ pub struct Class {
 #[serde(default, rename_all = "camelCase")]
 pub struct FormerClass {
     pub controller: String,
-    /// The last time at which it was a default class, in seconds since the epoch.
+    /// The last time at which the class was a default class, in seconds since the epoch.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub default_until: Option<i64>,
 }
 
-/// All classes by name.
+/// Current and former IngressClasses by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Classes {
     pub present: BTreeMap<String, Class>,
@@ -40,7 +40,8 @@ pub struct Classes {
 pub enum Assignment<'a> {
     BuiltIn,
     Other,
-    /// It belonged to another controller through a class that is deleted, or is no longer the default.
+    /// The Ingress belonged to another controller through a class that has been deleted or has stopped being the
+    /// default.
     Orphaned {
         class: &'a str,
         controller: &'a str,

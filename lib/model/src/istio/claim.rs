@@ -1,11 +1,11 @@
-//! How routes and policies name a claim of a request's token.
+//! Parses references to JWT claims in routes and authorization policies.
 
-/// The names that lead to a claim, of `request.auth.claims[a][b]`.
+/// Returns the claim path of a condition key such as `request.auth.claims[a][b]`.
 pub fn claim_of_condition(key: &str) -> Option<Vec<&str>> {
     bracketed(key.strip_prefix("request.auth.claims")?)
 }
 
-/// The same of what stands in the place of a header's name: `@request.auth.claims.a.b` or `@request.auth.claims[a][b]`.
+/// Returns the claim path of a header match name: `@request.auth.claims.a.b` or `@request.auth.claims[a][b]`.
 pub fn claim_of_header(name: &str) -> Option<Vec<&str>> {
     const START: &str = "@request.auth.claims";
     let (start, rest) = name.split_at_checked(START.len())?;

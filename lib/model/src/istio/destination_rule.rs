@@ -1,4 +1,4 @@
-//! DestinationRule: what happens to connections to a host, and its subsets.
+//! DestinationRule: the traffic policy and the subsets of a host.
 
 use std::collections::BTreeMap;
 
@@ -11,16 +11,16 @@ message! {
         pub host: String,
         pub traffic_policy: Option<TrafficPolicy>,
         pub subsets: Vec<Subset>,
-        /// Empty means every namespace.
+        /// The namespaces that the rule is visible in. Empty means all.
         pub export_to: Vec<String>,
-        /// Workloads whose outbound traffic is meant; absent means all.
+        /// Selects the workloads whose outbound traffic the rule applies to. Absent means all.
         pub workload_selector: Option<MatchLabelsSelector>,
     }
 
     pub struct Subset {
         pub name: String,
         pub labels: BTreeMap<String, String>,
-        /// What it leaves out is the rule's.
+        /// Overrides the rule's traffic policy. Unset fields are inherited.
         pub traffic_policy: Option<TrafficPolicy>,
     }
 }

@@ -1,8 +1,8 @@
-//! EnvoyFilter, narrowly: what Istio's rate limiting task adds with it.
+//! EnvoyFilter, limited to the patches used in Istio's rate limiting task.
 //!
-//! Validation admits only patches that add the cluster of a rate limit service, the HTTP filters
-//! `envoy.filters.http.local_ratelimit` and `envoy.filters.http.ratelimit`, and these filters' settings and descriptors
-//! of routes and virtual hosts; see `validate::istio`.
+//! Validation accepts only patches that add the cluster of a rate limit service, the HTTP filters
+//! `envoy.filters.http.local_ratelimit` and `envoy.filters.http.ratelimit`, or the settings and descriptors of these
+//! filters on routes and virtual hosts. See `validate::istio`.
 
 use serde_json::{Map, Value};
 
@@ -12,7 +12,8 @@ pub type EnvoyFilter = Object<EnvoyFilterSpec>;
 
 message! {
     pub struct EnvoyFilterSpec {
-        /// Absent means every workload of the namespace, of the mesh in the root namespace.
+        /// If absent, the filter applies to every workload in its namespace, or to the whole mesh if it is in the root
+        /// namespace.
         pub workload_selector: Option<WorkloadSelector>,
         pub config_patches: Vec<ConfigPatch>,
         pub priority: i32,
@@ -85,7 +86,7 @@ message! {
 
     pub struct Patch {
         pub operation: Operation,
-        /// Envoy's configuration in protobuf's JSON, field names in either case.
+        /// Envoy configuration in protobuf JSON. Field names may be snake_case or camelCase.
         pub value: Map<String, Value>,
     }
 }

@@ -1,6 +1,7 @@
-//! The expressions of a Telemetry. Istio takes all of CEL; proxies here take what they can answer without an interpreter.
+//! CEL expressions in Telemetry resources. Istio accepts all of CEL; Trireme supports the subset that proxies can
+//! evaluate without an interpreter.
 
-/// What a metric's label can be, beside a text and a header.
+/// The attributes that a metric label can use, in addition to string literals and headers.
 const ATTRIBUTES: [&str; 15] = [
     "request.host",
     "request.method",
@@ -19,10 +20,10 @@ const ATTRIBUTES: [&str; 15] = [
     "xds.route_name",
 ];
 
-/// One comparison in the filter of a log.
+/// One comparison in an access log filter.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LogCondition {
-    /// The status is at least so much; where there is none, it is 0.
+    /// The response code is at least this value. A missing code counts as 0.
     CodeAtLeast(u32),
     CodeAtMost(u32),
     Code {
@@ -34,14 +35,14 @@ pub enum LogCondition {
         value: String,
         equal: bool,
     },
-    /// Without its query.
+    /// Compares the request path without the query string.
     Path {
         value: String,
         equal: bool,
     },
 }
 
-/// Whether a metric's label can have this value.
+/// Validates the value expression of a metric label.
 pub(crate) fn check_label(text: &str) -> Result<(), String> {
     let text = text.trim();
     let converted = text
@@ -69,7 +70,7 @@ pub(crate) fn check_label(text: &str) -> Result<(), String> {
 )]
 pub struct UnsupportedFilter(String);
 
-/// The filter of a log: any of the lists, and all that is in it.
+/// Parses an access log filter into disjunctive normal form: it matches if all comparisons of any inner list match.
 pub fn log_filter(text: &str) -> Result<Vec<Vec<LogCondition>>, UnsupportedFilter> {
     let one = |text: &str| {
         let text = text.trim();

@@ -1,4 +1,4 @@
-//! Gateway: what a proxy at the edge listens for.
+//! Istio Gateway: the ports, hosts and TLS settings of an edge proxy.
 
 use std::collections::BTreeMap;
 
@@ -9,14 +9,14 @@ pub type Gateway = Object<GatewaySpec>;
 message! {
     pub struct GatewaySpec {
         pub servers: Vec<Server>,
-        /// Labels of the pods that are this gateway, in any namespace.
+        /// Labels that select the gateway pods, in any namespace.
         pub selector: BTreeMap<String, String>,
     }
 
     pub struct Server {
         pub port: Option<Port>,
         pub bind: String,
-        /// `[namespace/]name`; the namespace may be `*` or `.`, the name may start with `*.` or be `*`.
+        /// Hosts as `[namespace/]name`. The namespace may be `*` or `.`, and the name may be `*` or start with `*.`.
         pub hosts: Vec<String>,
         pub tls: Option<ServerTlsSettings>,
         pub default_endpoint: String,
@@ -25,7 +25,7 @@ message! {
 
     pub struct Port {
         pub number: u32,
-        /// `HTTP`, `HTTPS`, `GRPC`, `HTTP2`, `MONGO`, `TCP`, `TLS`, in any case.
+        /// `HTTP`, `HTTPS`, `GRPC`, `HTTP2`, `MONGO`, `TCP` or `TLS`, case-insensitive.
         pub protocol: String,
         pub name: String,
         pub target_port: u32,
@@ -38,7 +38,7 @@ message! {
         pub private_key: String,
         pub ca_certificates: String,
         pub ca_crl: String,
-        /// A Secret beside the gateway's pods.
+        /// The name of a Secret in the namespace of the gateway pods.
         pub credential_name: String,
         pub credential_names: Vec<String>,
         pub ca_cert_credential_name: String,

@@ -1,4 +1,5 @@
-//! Kubernetes' Gateway API, standard channel, as far as the mesh reads it. Stored objects have their defaults.
+//! The Kubernetes Gateway API (standard channel), limited to the fields that the mesh reads. Stored objects already
+//! have their defaults applied.
 
 use std::collections::BTreeMap;
 
@@ -8,14 +9,14 @@ use serde_json::Value;
 use super::{Duration, Object};
 
 pub const GROUP: &str = "gateway.networking.k8s.io";
-/// Of the classes whose Gateways are served here.
+/// The controller name of GatewayClasses that Trireme implements.
 pub const CONTROLLER: &str = "trireme.io/gateway-controller";
-/// On the pods of a Gateway, with its name.
+/// Label on the pods of a Gateway. Its value is the Gateway's name.
 pub const NAME_LABEL: &str = "gateway.networking.k8s.io/gateway-name";
 
 pub type GatewayClass = Object<ClassSpec, Value>;
 pub type Gateway = Object<GatewaySpec, Value>;
-/// HTTPRoute, GRPCRoute or TLSRoute: the last two have parts of the first's form.
+/// An HTTPRoute, GRPCRoute or TLSRoute. The last two use a subset of the HTTPRoute structure.
 pub type Route = Object<RouteSpec, Value>;
 pub type ReferenceGrant = Object<GrantSpec, Value>;
 
@@ -25,7 +26,7 @@ message! {
         pub parameters_ref: Option<Reference>,
     }
 
-    /// Names an object, or several; each place has some of these fields.
+    /// A reference to one or more objects. Each Gateway API reference type uses a subset of these fields.
     pub struct Reference {
         pub group: String,
         pub kind: String,
@@ -60,7 +61,7 @@ message! {
     }
 
     pub struct ListenerTls {
-        /// `Terminate` or `Passthrough`
+        /// `Terminate` or `Passthrough`.
         pub mode: String,
         pub certificate_refs: Vec<Reference>,
         pub options: BTreeMap<String, String>,
@@ -76,7 +77,7 @@ message! {
         pub selector: Value,
     }
 
-    /// An address, or the match of a path; with a name, of a header or a parameter.
+    /// An address or a path match, or, with `name` set, a header or query parameter match.
     pub struct TypedValue {
         pub r#type: String,
         pub name: String,
@@ -122,7 +123,7 @@ message! {
         pub backend_request: Option<Duration>,
     }
 
-    /// The one that `type` names.
+    /// A route filter. Only the field that corresponds to `type` is set.
     pub struct Filter {
         pub r#type: String,
         pub request_header_modifier: Option<HeaderModifier>,
@@ -151,7 +152,7 @@ message! {
         pub denominator: u32,
     }
 
-    /// Where a client is sent; of a rewrite, host and path alone.
+    /// The target of a redirect. A URL rewrite uses only `hostname` and `path`.
     pub struct Location {
         pub scheme: String,
         pub hostname: String,
@@ -189,7 +190,7 @@ pub enum Method {
 }
 
 impl Reference {
-    /// Its namespace, where it stands in an object of `own`.
+    /// Returns the referenced namespace, which defaults to that of the referring object.
     pub fn namespace_or<'a>(&'a self, default: &'a str) -> &'a str {
         match self.namespace.as_str() {
             "" => default,

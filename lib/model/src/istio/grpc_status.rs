@@ -1,6 +1,6 @@
-//! gRPC's status codes as an abort names them.
+//! gRPC status codes, as specified in a fault injection abort.
 
-/// By their number.
+/// Status names, indexed by code.
 const NAMES: [&str; 17] = [
     "OK",
     "CANCELLED",
@@ -21,7 +21,7 @@ const NAMES: [&str; 17] = [
     "UNAUTHENTICATED",
 ];
 
-/// The number of a status that is named in capitals or given as its number; `None` where gRPC has none such.
+/// Returns the code of a gRPC status given by its upper-case name or its number, or `None` if there is no such status.
 pub fn grpc_status(text: &str) -> Option<u32> {
     let named = NAMES.iter().position(|name| *name == text);
     let code = named.or_else(|| text.parse().ok().filter(|number| *number < NAMES.len()));

@@ -15,20 +15,23 @@ use crate::meta;
 /// The Namespace whose annotations hold the cluster's settings. It cannot be deleted, and neither `edit` nor `admin`
 /// may change a Namespace.
 pub const SETTINGS_NAMESPACE: &str = "kube-system";
-/// On [`SETTINGS_NAMESPACE`]: [`ENFORCE`] or [`REPORT`]. Clusters that an earlier release created have none, and report.
+/// Annotation on [`SETTINGS_NAMESPACE`] that selects the mode: [`ENFORCE`] or [`REPORT`]. Clusters created by an
+/// earlier release lack it and only report.
 pub const MODE_ANNOTATION: &str = "mesh.trireme.io/host-ownership";
 pub const ENFORCE: &str = "Enforce";
 pub const REPORT: &str = "Report";
-/// On [`SETTINGS_NAMESPACE`]: hosts that an administrator assigns, as `HOST=NAMESPACE,...`.
+/// Annotation on [`SETTINGS_NAMESPACE`] with which an administrator assigns hosts, as `HOST=NAMESPACE,...`.
 pub const OWNERS_ANNOTATION: &str = "mesh.trireme.io/host-owners";
-/// On a Service or another object that owns hosts: the namespaces that may use them too, or `*`.
+/// Annotation on a Service or another object that owns hosts. Lists the namespaces that may also use the hosts, or `*`.
 pub const GRANT_ANNOTATION: &str = "mesh.trireme.io/share-hosts-with";
-/// Written by admission alone: a JSON list of [`Record`]s.
+/// Annotation that holds a JSON list of [`Record`]s. Only admission writes it.
 pub const CLAIMS_ANNOTATION: &str = "mesh.trireme.io/host-claims";
-/// Never stored: the server sets it on the copy from which it generates proxy configuration.
+/// Annotation that holds the object's create revision. It is never stored: the server sets it on the copy from which it
+/// generates proxy configuration.
 pub const CREATE_REVISION_ANNOTATION: &str = "mesh.trireme.io/create-revision";
 
-/// Claims of one object. A VirtualService has one for each pair of host and gateway, so their number needs a bound of its own.
+/// Maximum number of claims per object. A VirtualService has one for each pair of host and gateway, so their number
+/// needs its own limit.
 pub const MAX_CLAIMS: usize = 4096;
 
 /// The kinds whose objects claim hosts.
@@ -43,7 +46,8 @@ pub const CLAIMING_KINDS: [&Kind; 8] = [
     kinds::TLS_ROUTE,
 ];
 
-/// A host of an object, and where the object wants it. Pointing an object at another gateway is a new claim.
+/// A host that an object claims, and the gateway or listener that it claims it on. Pointing an object at another
+/// gateway is a new claim.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Claim {
@@ -57,7 +61,7 @@ pub struct Claim {
     pub listener: String,
 }
 
-/// A claim that does not count from the object's creation.
+/// A claim whose revision differs from the object's create revision.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     #[serde(flatten)]
@@ -112,7 +116,7 @@ pub fn claims(kind: &Kind, object: &Value) -> Option<BTreeSet<Claim>> {
         });
         (count <= MAX_CLAIMS).then_some(())
     };
-    // A digest, because every claim repeats it (FNV-1a).
+    // Every claim repeats this value, so store an FNV-1a digest of it.
     let digest = |value: String| {
         let hash = value.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
             (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3)

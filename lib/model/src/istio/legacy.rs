@@ -1,7 +1,7 @@
-//! What older releases and the workshop's slides write, brought to today's spelling, with a warning that says what to
-//! write today.
+//! Converts deprecated Istio fields, as found in older releases and tutorials, to their current equivalents, with a
+//! warning that names the replacement.
 //!
-//! | written | means today |
+//! | deprecated | current |
 //! |---|---|
 //! | `fault.delay.percent: 50` | `fault.delay.percentage.value: 50` |
 //! | `percentage: 50` | `percentage.value: 50` |
@@ -12,16 +12,17 @@
 //! | `loadBalancer.simple: LEAST_CONN` | `LEAST_REQUEST` |
 //! | `loadBalancer.warmupDurationSecs` | `loadBalancer.warmup.duration` |
 //! | `consistentHash.minimumRingSize` | `consistentHash.ringHash.minimumRingSize` |
-//! | `trigger_rules` and its like, in kinds of Istio 1.4 | `triggerRules` |
+//! | snake_case, such as `trigger_rules`, in Istio 1.4 kinds | `triggerRules` |
 //!
-//! Stored objects have no old spelling, so where both are present the old one is what a client just wrote over a
-//! stored object (`kubectl apply` patches maps), and it wins; faults' `percent` is Istio's exception, where
-//! `percentage` wins (routes are lists, which are replaced as a whole, so both come from one author).
+//! Stored objects never contain deprecated fields. If both forms are present, a client has just patched the deprecated
+//! one onto a stored object (`kubectl apply` merges maps), so the deprecated one wins. The exception, as in Istio, is a
+//! fault's `percent`, where `percentage` wins: routes are lists that are replaced entirely, so both come from the same
+//! author.
 
 use serde_json::{Map, Value, json};
 
-/// Brings an object of this kind (`VirtualService`, ...) to today's spelling. Returns one warning a place. Anything
-/// that is no old spelling stays as it is, also where it is wrong: schema and validation name that.
+/// Converts the deprecated fields in an object of the given kind, such as `VirtualService`. Returns one warning per
+/// field. Everything else is left unchanged, even if invalid, for schema checking and validation to report.
 pub fn normalize(kind: &str, object: &mut Value) -> Vec<String> {
     let mut warnings = Vec::new();
     let Some(spec) = object.get_mut("spec") else {
@@ -45,7 +46,8 @@ pub fn normalize(kind: &str, object: &mut Value) -> Vec<String> {
     warnings
 }
 
-/// Protobuf's own names of fields become JSON's. For kinds without maps, whose keys are all names of fields.
+/// Converts protobuf's snake_case field names to camelCase. Only for kinds without map fields, in which every key is a
+/// field name.
 fn camel_case(value: &mut Value, path: &str, warnings: &mut Vec<String>) {
     for (index, item) in value.as_array_mut().into_iter().flatten().enumerate() {
         camel_case(item, &format!("{path}[{index}]"), warnings);
@@ -80,7 +82,7 @@ fn struct_at<'a>(value: &'a mut Value, field: &str) -> Option<&'a mut Map<String
     value.get_mut(field).and_then(Value::as_object_mut)
 }
 
-/// Takes a field out; a null is an absent one.
+/// Removes and returns a field, treating null as absent.
 fn take(map: &mut Map<String, Value>, field: &str) -> Option<Value> {
     map.remove(field).filter(|value| !value.is_null())
 }
@@ -163,7 +165,7 @@ fn http_route(route: &mut Value, path: &str, warnings: &mut Vec<String>) {
     }
 }
 
-/// A plain number where a Percent belongs.
+/// Wraps a plain number in a `Percent` message.
 fn percentage(owner: &mut Map<String, Value>, path: &str, field: &str, warnings: &mut Vec<String>) {
     if let Some(value) = owner.get_mut(field)
         && value.is_number()
@@ -213,7 +215,7 @@ fn traffic_policy(owner: &mut Value, path: &str, warnings: &mut Vec<String>) {
     }
 }
 
-/// What was just written, over what is there, field by field.
+/// Recursively merges `over` into `under`. Values in `over` win.
 fn overlay(under: &mut Value, over: Value) {
     match (under, over) {
         (Value::Object(under), Value::Object(over)) => {

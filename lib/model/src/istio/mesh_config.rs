@@ -1,4 +1,4 @@
-//! The mesh's options: key `mesh` of ConfigMap istio-system/istio, in Istio's MeshConfig's YAML.
+//! Mesh-wide configuration: Istio's MeshConfig, as YAML in the key `mesh` of the ConfigMap `istio-system/istio`.
 
 mod providers;
 
@@ -17,37 +17,39 @@ pub const NAMESPACE: &str = "istio-system";
 pub const CONFIG_MAP: &str = "istio";
 pub const KEY: &str = "mesh";
 
-/// Keys of `proxyMetadata`: whether HTTP/1.0 is answered, and how long certificates live.
+/// Supported `proxyMetadata` keys: HTTP/1.0 support and the lifetime of workload certificates.
 const HTTP10: &str = "ISTIO_META_HTTP10";
 const SECRET_TTL: &str = "SECRET_TTL";
-/// In less, a busy proxy may not get the next one; more is over Istio's limit of 90 days.
+/// Valid certificate lifetimes. With less, a busy proxy may fail to renew in time; the maximum is Istio's limit of 90
+/// days.
 const LIFETIMES_SECONDS: std::ops::RangeInclusive<u64> = 10..=90 * 24 * 3600;
-/// Switches for what is always so here.
+/// Options that are always enabled, so that setting them to true needs no warning.
 const ALWAYS_ENABLED: [&str; 2] = [
     "enableTracing",
     "defaultConfig.holdApplicationUntilProxyStarts",
 ];
 
-/// What of MeshConfig has an effect here.
+/// The supported fields of Istio's MeshConfig.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct MeshConfig {
-    /// Whose objects hold for every namespace.
+    /// The namespace whose policies apply to the whole mesh.
     pub root_namespace: String,
-    /// What identities begin with.
+    /// The trust domain of workload SPIFFE identities.
     pub trust_domain: String,
-    /// Whether sidecars speak mutual TLS with each other where no rule says otherwise; absent is yes.
+    /// Whether sidecars use mTLS with each other unless a rule specifies otherwise. Defaults to true.
     pub enable_auto_mtls: Option<bool>,
-    /// Absent means ALLOW_ANY.
+    /// Defaults to `ALLOW_ANY`.
     pub outbound_traffic_policy: Option<OutboundTrafficPolicy>,
     pub connect_timeout: Option<Duration>,
-    /// How long a listener waits for a first byte before it takes the connection for TCP; zero is for ever.
+    /// How long a listener waits for the first byte before it treats the connection as plain TCP. Zero disables the
+    /// timeout.
     pub protocol_detection_timeout: Option<Duration>,
     pub default_http_retry_policy: Option<HttpRetry>,
     pub h2_upgrade_policy: H2UpgradePolicy,
     pub locality_lb_setting: Option<LocalityLbSetting>,
     pub tcp_keepalive: Option<TcpKeepalive>,
-    /// Empty turns access logs off.
+    /// The access log path. Empty disables access logs.
     pub access_log_file: String,
     /// `TEXT` or `JSON`.
     pub access_log_encoding: String,
@@ -61,12 +63,12 @@ pub struct MeshConfig {
     pub default_providers: DefaultProviders,
 }
 
-/// What of ProxyConfig has an effect here.
+/// The supported fields of Istio's ProxyConfig.
 #[derive(Debug, Clone, PartialEq, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct ProxyConfig {
     pub gateway_topology: Topology,
-    /// `ISTIO_META_HTTP10: "1"` has proxies answer HTTP/1.0; `SECRET_TTL` is the life of their certificates.
+    /// `ISTIO_META_HTTP10: "1"` enables HTTP/1.0 in proxies. `SECRET_TTL` sets the lifetime of their certificates.
     pub proxy_metadata: BTreeMap<String, String>,
     pub tracing: Sampling,
 }
@@ -74,15 +76,15 @@ pub struct ProxyConfig {
 #[derive(Debug, Clone, PartialEq, Default, Deserialize)]
 #[serde(default)]
 pub struct Sampling {
-    /// Per cent of requests, where no Telemetry says.
+    /// The percentage of requests to trace, unless a Telemetry sets it.
     pub sampling: Option<f64>,
 }
 
-/// What stands before the gateways.
+/// Describes the proxies and load balancers in front of the gateways.
 #[derive(Debug, Clone, PartialEq, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Topology {
-    /// Proxies whose word of the client's address is believed.
+    /// The number of proxies that are trusted to report the client address in `X-Forwarded-For`.
     pub num_trusted_proxies: u32,
     pub forward_client_cert_details: ForwardClientCertDetails,
 }
@@ -90,7 +92,7 @@ pub struct Topology {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum ForwardClientCertDetails {
-    /// As [`ForwardClientCertDetails::SanitizeSet`].
+    /// Same as [`ForwardClientCertDetails::SanitizeSet`].
     #[default]
     Undefined,
     Sanitize,
@@ -100,7 +102,7 @@ pub enum ForwardClientCertDetails {
     AlwaysForwardOnly,
 }
 
-/// What is done to paths before anything goes by them.
+/// How request paths are normalized before routing and authorization.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize)]
 #[serde(default)]
 pub struct PathNormalization {
@@ -110,15 +112,15 @@ pub struct PathNormalization {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum Normalization {
-    /// As [`Normalization::Base`].
+    /// Same as [`Normalization::Base`].
     #[default]
     Default,
     None,
-    /// RFC 3986, and backslashes as slashes.
+    /// Normalizes according to RFC 3986 and converts backslashes to slashes.
     Base,
-    /// And `//` as `/`.
+    /// Like `Base`, and also merges `//` into `/`.
     MergeSlashes,
-    /// And `%2F` as `/` before that.
+    /// Like `MergeSlashes`, but first decodes `%2F` to `/`.
     DecodeAndMergeSlashes,
 }
 
@@ -161,7 +163,7 @@ pub enum MeshConfigError {
 }
 
 impl MeshConfig {
-    /// Reads the YAML; fields without an effect are passed over.
+    /// Parses the YAML, ignoring unsupported fields.
     pub fn parse(yaml: &str) -> Result<MeshConfig, serde_yaml_ng::Error> {
         if yaml.trim().is_empty() {
             return Ok(MeshConfig::default());
@@ -169,14 +171,14 @@ impl MeshConfig {
         trireme_yaml::from_str(yaml)
     }
 
-    /// The options in a ConfigMap, if it is the mesh's.
+    /// Returns the MeshConfig YAML if the object is the mesh's ConfigMap.
     pub fn text_of(config_map: &Value) -> Option<&str> {
         let metadata = &config_map["metadata"];
         let is_mesh_config = metadata["namespace"] == NAMESPACE && metadata["name"] == CONFIG_MAP;
         config_map["data"][KEY].as_str().filter(|_| is_mesh_config)
     }
 
-    /// What is wrong with the YAML.
+    /// Validates the MeshConfig YAML.
     pub fn check(yaml: &str) -> Result<(), MeshConfigError> {
         let config =
             MeshConfig::parse(yaml).map_err(|error| MeshConfigError::Parse(error.to_string()))?;
@@ -190,7 +192,7 @@ impl MeshConfig {
         providers::check(&config).map_err(MeshConfigError::Provider)
     }
 
-    /// The paths of what the YAML says without an effect.
+    /// Returns the paths of the fields in the YAML that are unsupported and have no effect.
     pub fn unsupported_fields(yaml: &str) -> Vec<String> {
         let document: Value = trireme_yaml::from_str(yaml).unwrap_or_default();
         let mut found = Vec::new();
@@ -206,7 +208,7 @@ impl MeshConfig {
         self.extension_providers.iter().find(|it| it.name == name)
     }
 
-    /// How long a workload's certificate lives: Istio's day unless set.
+    /// Returns the lifetime of workload certificates. The default is 24 hours, as in Istio.
     pub fn certificate_lifetime(&self) -> std::time::Duration {
         self.configured_lifetime()
             .unwrap_or(std::time::Duration::from_secs(24 * 3600))
@@ -220,20 +222,20 @@ impl MeshConfig {
             .then_some(configured)
     }
 
-    /// Whether proxies answer HTTP/1.0.
+    /// Returns true if proxies accept HTTP/1.0 requests.
     pub fn accepts_http10(&self) -> bool {
         let configured = self.default_config.proxy_metadata.get(HTTP10);
         configured.is_some_and(|it| it == "1" || it == "true")
     }
 
-    /// How long a connection may take to come about: Istio's 10 s unless set.
+    /// Returns the connect timeout. The default is 10 s, as in Istio.
     pub fn connect_timeout(&self) -> Duration {
         self.connect_timeout.unwrap_or(Duration::from_secs(10))
     }
 }
 
-/// The types themselves are asked: a field that takes a truth as well as a text is one that they pass over. `whole` makes
-/// options that have nothing but a value at `path`.
+/// Collects unsupported fields by probing the deserializer: a field that accepts both a boolean and a string must be
+/// one that it ignores. `wrap` builds a configuration that contains only the given value at `path`.
 fn collect_unsupported(
     value: &Value,
     path: &str,

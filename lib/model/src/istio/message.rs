@@ -1,4 +1,4 @@
-//! How a message of Istio's API becomes a Rust struct: proto3's JSON, in which what has its default is left out.
+//! Macros that declare Istio API messages as Rust types with the proto3 JSON mapping, which omits default values.
 
 pub(super) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
@@ -38,7 +38,7 @@ macro_rules! choice {
         }
 
         impl $name {
-            /// Every name, in the order of Istio's declaration.
+            /// The JSON names of all variants, in Istio's declaration order.
             pub const NAMES: &'static [&'static str] = &[$first_text $(, $rest_text)*];
         }
     )*};

@@ -1,11 +1,11 @@
-//! What every object of these kinds is made of.
+//! The common structure of Istio and Gateway API objects.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// One object: metadata as everywhere in Kubernetes, a kind's own spec, and Istio's status.
+/// An object with Kubernetes metadata, a kind-specific spec and a status.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Object<S: Default, T: Default = Status> {
@@ -18,14 +18,14 @@ pub struct Object<S: Default, T: Default = Status> {
 }
 
 impl<S: Default + DeserializeOwned> Object<S> {
-    /// Reads an object as it is stored. The error says which field does not fit.
+    /// Deserializes a stored object. The error names the field that does not match.
     pub fn read(value: &Value) -> Result<Object<S>, serde_json::Error> {
         Self::deserialize(value)
     }
 }
 
 impl<S: Default, T: Default> Object<S, T> {
-    /// Sorts the oldest first: of two that contradict each other, that one holds.
+    /// Returns a sort key that orders the oldest object first. If two objects conflict, the older one wins.
     pub fn creation_order(&self) -> (Option<jiff::Timestamp>, &str, &str) {
         let created = self.metadata.creation_timestamp.as_ref();
         (created.map(|it| it.0), self.namespace(), self.name())
@@ -41,15 +41,15 @@ impl<S: Default, T: Default> Object<S, T> {
 }
 
 message! {
-    /// `IstioStatus`.
+    /// Istio's `IstioStatus` message.
     pub struct Status {
         pub conditions: Vec<Condition>,
         pub validation_messages: Vec<Value>,
-        /// Protobuf's JSON writes 64-bit numbers as strings; Kubernetes' writes numbers. Both are kept as they came.
+        /// Protobuf JSON encodes 64-bit integers as strings and Kubernetes as numbers. Either form is preserved.
         pub observed_generation: Value,
     }
 
-    /// `IstioCondition`.
+    /// Istio's `IstioCondition` message.
     pub struct Condition {
         pub r#type: String,
         /// `True`, `False` or `Unknown`.

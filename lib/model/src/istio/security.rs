@@ -1,20 +1,21 @@
-//! What workloads want of those who connect to them.
+//! Istio security resources: PeerAuthentication, AuthorizationPolicy and RequestAuthentication.
 
 use std::collections::BTreeMap;
 
 use super::{Duration, MatchLabelsSelector, Object, TelemetrySpec};
 
-/// API group of these kinds.
+/// The API group of Istio's security resources.
 pub const SECURITY_GROUP: &str = "security.istio.io";
 
 pub type PeerAuthentication = Object<PeerAuthenticationSpec>;
 
 message! {
     pub struct PeerAuthenticationSpec {
-        /// Absent means every workload of the namespace; in the root namespace, of the mesh.
+        /// If absent, the policy applies to every workload in its namespace, or to the whole mesh if it is in the root
+        /// namespace.
         pub selector: Option<MatchLabelsSelector>,
         pub mtls: Option<MutualTls>,
-        /// By the pod's own ports.
+        /// mTLS overrides, keyed by the workload's port and not the Service port.
         pub port_level_mtls: BTreeMap<u32, MutualTls>,
     }
 
@@ -25,7 +26,7 @@ message! {
 
 choice! {
     pub enum MutualTlsMode {
-        /// What holds for more says.
+        /// Inherits the mode from the namespace-wide or mesh-wide policy.
         Unset = "UNSET",
         Disable = "DISABLE",
         Permissive = "PERMISSIVE",
@@ -37,7 +38,8 @@ pub type AuthorizationPolicy = Object<AuthorizationPolicySpec>;
 
 message! {
     pub struct AuthorizationPolicySpec {
-        /// Absent means every workload of the namespace; in the root namespace, of the mesh.
+        /// If absent, the policy applies to every workload in its namespace, or to the whole mesh if it is in the root
+        /// namespace.
         pub selector: Option<MatchLabelsSelector>,
         pub target_ref: Option<PolicyTargetReference>,
         pub target_refs: Vec<PolicyTargetReference>,
@@ -46,7 +48,7 @@ message! {
         pub provider: Option<ExtensionProvider>,
     }
 
-    /// Something else than pods that a policy is for.
+    /// A resource, such as a Gateway, that a policy attaches to instead of selecting pods.
     pub struct PolicyTargetReference {
         pub group: String,
         pub kind: String,
@@ -58,7 +60,7 @@ message! {
         pub name: String,
     }
 
-    /// Any of these sources, any of these operations, and all of these conditions.
+    /// A rule matches if any source, any operation and all conditions match.
     pub struct AuthorizationRule {
         pub from: Vec<RuleFrom>,
         pub to: Vec<RuleTo>,
@@ -73,7 +75,7 @@ message! {
         pub operation: Option<AuthorizationOperation>,
     }
 
-    /// All that is given, each by any of its values.
+    /// A source matches if all of its set fields match. A field matches if any of its values does.
     pub struct AuthorizationSource {
         pub principals: Vec<String>,
         pub not_principals: Vec<String>,
@@ -89,7 +91,7 @@ message! {
         pub not_remote_ip_blocks: Vec<String>,
     }
 
-    /// All that is given, each by any of its values.
+    /// An operation matches if all of its set fields match. A field matches if any of its values does.
     pub struct AuthorizationOperation {
         pub hosts: Vec<String>,
         pub not_hosts: Vec<String>,
@@ -113,7 +115,7 @@ choice! {
         Allow = "ALLOW",
         Deny = "DENY",
         Audit = "AUDIT",
-        /// Somebody else decides.
+        /// Delegates the decision to an ext_authz provider.
         Custom = "CUSTOM",
     }
 }
@@ -128,11 +130,11 @@ message! {
         pub jwt_rules: Vec<JwtRule>,
     }
 
-    /// Whose tokens are believed, and where requests have them.
+    /// A trusted JWT issuer, and where to find its tokens in a request.
     pub struct JwtRule {
         pub issuer: String,
         pub audiences: Vec<String>,
-        /// Without this and `jwks`, the issuer is asked where its keys are.
+        /// If both this and `jwks` are empty, the JWKS URL is found through OIDC discovery.
         pub jwks_uri: String,
         pub jwks: String,
         pub from_headers: Vec<JwtHeader>,
@@ -156,9 +158,9 @@ message! {
     }
 }
 
-/// What is for some workloads: those with certain labels, those of Gateways, or else all of a namespace.
+/// A policy that applies to workloads selected by labels, to those of target Gateways, or else to a whole namespace.
 pub trait Targeted {
-    /// The labels, unless there are none.
+    /// Returns the selector's labels, or `None` if there are none.
     fn labels(&self) -> Option<&BTreeMap<String, String>>;
     fn targets(&self) -> Vec<&PolicyTargetReference>;
 }

@@ -1,4 +1,4 @@
-//! Small messages that several kinds share: where a request goes, which workloads are meant, shares of requests.
+//! Messages shared by several Istio kinds: destinations, workload selectors, percentages and string matches.
 
 use std::collections::BTreeMap;
 
@@ -20,18 +20,18 @@ message! {
         pub value: f64,
     }
 
-    /// Of Sidecar, ServiceEntry and EnvoyFilter.
+    /// The workload selector of Sidecar, ServiceEntry and EnvoyFilter.
     pub struct WorkloadSelector {
         pub labels: BTreeMap<String, String>,
     }
 
-    /// Of DestinationRule, which takes the newer form.
+    /// The newer workload selector with `matchLabels`, used by DestinationRule and the policy kinds.
     pub struct MatchLabelsSelector {
         pub match_labels: BTreeMap<String, String>,
     }
 }
 
-/// How a text is matched. `Present` is an empty match: any value will do.
+/// A string matcher. `Present` is the empty matcher, which accepts any value.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 #[serde(from = "StringMatchFields", into = "StringMatchFields")]
 pub enum StringMatch {
@@ -39,7 +39,7 @@ pub enum StringMatch {
     Present,
     Exact(String),
     Prefix(String),
-    /// RE2, of the whole text.
+    /// An RE2 regex that must match the whole string.
     Regex(String),
 }
 
@@ -56,7 +56,7 @@ struct StringMatchFields {
 
 impl From<StringMatchFields> for StringMatch {
     fn from(fields: StringMatchFields) -> StringMatch {
-        // Validation admits one of them at most.
+        // Validation allows at most one of the fields.
         match (fields.exact, fields.prefix, fields.regex) {
             (Some(exact), _, _) => StringMatch::Exact(exact),
             (_, Some(prefix), _) => StringMatch::Prefix(prefix),

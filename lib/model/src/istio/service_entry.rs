@@ -1,4 +1,4 @@
-//! ServiceEntry and WorkloadEntry: services and endpoints that Kubernetes does not know.
+//! ServiceEntry and WorkloadEntry: services and endpoints outside the Kubernetes service registry.
 
 use std::collections::BTreeMap;
 
@@ -16,31 +16,31 @@ message! {
         pub resolution: Resolution,
         pub endpoints: Vec<WorkloadEntrySpec>,
         pub workload_selector: Option<WorkloadSelector>,
-        /// Empty means every namespace.
+        /// The namespaces that the entry is visible in. Empty means all.
         pub export_to: Vec<String>,
         pub subject_alt_names: Vec<String>,
     }
 
     pub struct ServicePort {
         pub number: u32,
-        /// Empty means that it is detected.
+        /// If empty, the protocol is detected automatically.
         pub protocol: String,
         pub name: String,
-        /// Zero means `number`.
+        /// The port on the endpoints. Zero means the same as `number`.
         pub target_port: u32,
     }
 
-    /// Also the endpoint of a ServiceEntry.
+    /// The spec of a WorkloadEntry, also used for the endpoints of a ServiceEntry.
     pub struct WorkloadEntrySpec {
         /// An IP address, a DNS name, or `unix://` and a path.
         pub address: String,
-        /// By name of the service's port.
+        /// Endpoint ports, keyed by service port name.
         pub ports: BTreeMap<String, u32>,
         pub labels: BTreeMap<String, String>,
         pub network: String,
-        /// `region/zone/subzone`.
+        /// The locality as `region/zone/subzone`.
         pub locality: String,
-        /// Zero means 1.
+        /// The load balancing weight. Zero means 1.
         pub weight: u32,
         pub service_account: String,
     }

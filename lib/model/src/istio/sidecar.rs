@@ -1,4 +1,4 @@
-//! Sidecar: what the proxies of a namespace or workload listen for and may reach.
+//! Sidecar: the inbound listeners and reachable hosts of the proxies of a namespace or workload.
 
 use super::{ConnectionPoolSettings, Destination, Object, ServerTlsSettings, WorkloadSelector};
 
@@ -6,7 +6,7 @@ pub type Sidecar = Object<SidecarSpec>;
 
 message! {
     pub struct SidecarSpec {
-        /// Absent means every workload of the namespace.
+        /// If absent, the Sidecar applies to every workload in its namespace.
         pub workload_selector: Option<WorkloadSelector>,
         pub ingress: Vec<IngressListener>,
         pub egress: Vec<EgressListener>,
@@ -18,7 +18,7 @@ message! {
         pub port: Option<SidecarPort>,
         pub bind: String,
         pub capture_mode: CaptureMode,
-        /// `127.0.0.1:PORT`, `0.0.0.0:PORT` or `unix:///path`.
+        /// Where inbound traffic is forwarded: `127.0.0.1:PORT`, `0.0.0.0:PORT` or `unix:///path`.
         pub default_endpoint: String,
         pub tls: Option<ServerTlsSettings>,
         pub connection_pool: Option<ConnectionPoolSettings>,
@@ -28,7 +28,8 @@ message! {
         pub port: Option<SidecarPort>,
         pub bind: String,
         pub capture_mode: CaptureMode,
-        /// `namespace/name`; the namespace may be `*`, `.` or `~` (none), the name may start with `*.` or be `*`.
+        /// Hosts as `namespace/name`. The namespace may be `*`, `.` or `~` (none), and the name may be `*` or start
+        /// with `*.`.
         pub hosts: Vec<String>,
     }
 
@@ -40,7 +41,7 @@ message! {
     }
 
     pub struct OutboundTrafficPolicy {
-        /// Given without a mode it is `REGISTRY_ONLY`, as proto3's zero.
+        /// A policy without a mode means `REGISTRY_ONLY`, the proto3 zero value.
         pub mode: OutboundTrafficMode,
         pub egress_proxy: Option<Destination>,
     }

@@ -1,10 +1,10 @@
-//! What proxies count, log and trace.
+//! Telemetry: the metrics, access log and tracing settings of proxies.
 
 use std::collections::BTreeMap;
 
 use super::{ExtensionProvider, MatchLabelsSelector, Object, PolicyTargetReference};
 
-/// API group of this kind.
+/// The API group of Telemetry.
 pub const TELEMETRY_GROUP: &str = "telemetry.istio.io";
 
 pub type Telemetry = Object<TelemetrySpec>;
@@ -31,7 +31,7 @@ message! {
         pub mode: WorkloadMode,
     }
 
-    /// One of the three.
+    /// A custom span tag. Exactly one field is set.
     pub struct CustomTag {
         pub literal: Option<LiteralTag>,
         pub environment: Option<NamedTag>,
@@ -59,7 +59,7 @@ message! {
     }
 
     pub struct MetricSelector {
-        /// `REQUEST_COUNT`, ...; empty is `ALL_METRICS`.
+        /// A standard metric such as `REQUEST_COUNT`. Empty means `ALL_METRICS`.
         pub metric: String,
         pub mode: WorkloadMode,
     }
@@ -82,7 +82,7 @@ message! {
 }
 
 choice! {
-    /// A gateway is a client.
+    /// The traffic direction that a setting applies to. A gateway counts as a client.
     pub enum WorkloadMode {
         ClientAndServer = "CLIENT_AND_SERVER",
         Client = "CLIENT",

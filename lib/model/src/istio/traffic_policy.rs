@@ -1,4 +1,4 @@
-//! Traffic policies of DestinationRules: balancing, pools, ejection, TLS.
+//! DestinationRule traffic policies: load balancing, connection pools, outlier detection and TLS.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ message! {
         pub connection_pool: Option<ConnectionPoolSettings>,
         pub outlier_detection: Option<OutlierDetection>,
         pub tls: Option<ClientTlsSettings>,
-        /// A port named here takes nothing from the fields above.
+        /// Per-port settings. A port listed here inherits nothing from the destination-level settings.
         pub port_level_settings: Vec<PortTrafficPolicy>,
         pub tunnel: Option<TunnelSettings>,
         pub proxy_protocol: Option<ProxyProtocol>,
@@ -26,7 +26,7 @@ message! {
     }
 
     pub struct TunnelSettings {
-        /// `CONNECT` (also when empty) or `POST`.
+        /// `CONNECT` (the default) or `POST`.
         pub protocol: String,
         pub target_host: String,
         pub target_port: u32,
@@ -37,9 +37,9 @@ message! {
     }
 
     pub struct RetryBudget {
-        /// Of active requests; absent means 20.
+        /// The limit on concurrent retries, as a percentage of active requests. Defaults to 20.
         pub percent: Option<f64>,
-        /// Zero means 3.
+        /// Concurrent retries that are allowed regardless of `percent`. Zero means 3.
         pub min_retry_concurrency: u32,
         pub budget_interval: Option<Duration>,
     }
@@ -52,7 +52,7 @@ message! {
         pub warmup: Option<Warmup>,
     }
 
-    /// One key and at most one algorithm; without an algorithm it is a hash ring.
+    /// Consistent hashing, with one hash key and at most one algorithm. The default algorithm is ring hash.
     pub struct ConsistentHash {
         pub http_header_name: Option<String>,
         pub http_cookie: Option<HttpCookie>,
@@ -63,13 +63,13 @@ message! {
     }
 
     pub struct RingHash {
-        /// Zero means 1,024.
+        /// The minimum number of ring entries. Zero means 1,024.
         #[serde(deserialize_with = "crate::istio::traffic_policy::number")]
         pub minimum_ring_size: u64,
     }
 
     pub struct Maglev {
-        /// Zero means 65,537.
+        /// The size of the Maglev lookup table. Zero means 65,537.
         #[serde(deserialize_with = "crate::istio::traffic_policy::number")]
         pub table_size: u64,
     }
@@ -77,7 +77,7 @@ message! {
     pub struct HttpCookie {
         pub name: String,
         pub path: String,
-        /// Given (also as zero), the proxy makes the cookie where a request has none.
+        /// If set, even to zero, the proxy generates the cookie for requests that lack it.
         pub ttl: Option<Duration>,
         pub attributes: Vec<CookieAttribute>,
     }
@@ -87,12 +87,12 @@ message! {
         pub value: String,
     }
 
-    /// Slow start: how a new endpoint's share grows.
+    /// Slow start: gradually increases a new endpoint's share of traffic.
     pub struct Warmup {
         pub duration: Option<Duration>,
-        /// Absent means 10.
+        /// The initial weight, as a percentage of the full weight. Defaults to 10.
         pub minimum_percent: Option<f64>,
-        /// Absent means 1: linear.
+        /// The shape of the ramp-up. Defaults to 1, which is linear.
         pub aggression: Option<f64>,
     }
 
@@ -111,9 +111,9 @@ message! {
     }
 
     pub struct LocalityDistribute {
-        /// `region/zone/subzone`, each or the rest `*`.
+        /// The source locality as `region/zone/subzone`. `*` matches one segment or the remainder.
         pub from: String,
-        /// Percentages that sum to 100.
+        /// Percentages by destination locality, which sum to 100.
         pub to: BTreeMap<String, u32>,
     }
 
@@ -127,10 +127,10 @@ message! {
         pub http: Option<HttpSettings>,
     }
 
-    /// Zero in a limit means Istio's default, 2^32−1.
+    /// TCP connection pool settings. A limit of zero means Istio's default, 2^32−1.
     pub struct TcpSettings {
         pub max_connections: i32,
-        /// Absent means 10 s.
+        /// Defaults to 10 s.
         pub connect_timeout: Option<Duration>,
         pub tcp_keepalive: Option<TcpKeepalive>,
         pub max_connection_duration: Option<Duration>,
@@ -143,7 +143,8 @@ message! {
         pub interval: Option<Duration>,
     }
 
-    /// Zero in a limit means Istio's default, 2^32−1; `max_requests_per_connection` 0 means no limit.
+    /// HTTP connection pool settings. A limit of zero means Istio's default, 2^32−1, or no limit for
+    /// `max_requests_per_connection`.
     pub struct HttpSettings {
         pub http1_max_pending_requests: i32,
         pub http2_max_requests: i32,
@@ -165,13 +166,13 @@ message! {
         pub split_external_local_origin_errors: bool,
         pub consecutive_local_origin_failures: Option<u32>,
         pub consecutive_gateway_errors: Option<u32>,
-        /// Absent means 5; 0 turns it off.
+        /// Defaults to 5. Zero disables ejection on 5xx errors.
         pub consecutive_5xx_errors: Option<u32>,
-        /// Between sweeps; absent means 10 s.
+        /// The time between ejection sweeps. Defaults to 10 s.
         pub interval: Option<Duration>,
-        /// Absent means 30 s.
+        /// Defaults to 30 s.
         pub base_ejection_time: Option<Duration>,
-        /// Zero means 10.
+        /// Zero means the default, 10 %.
         pub max_ejection_percent: i32,
         pub min_health_percent: i32,
         pub outlier_detection_http_error_codes: Vec<u32>,
@@ -197,7 +198,7 @@ choice! {
     }
 
     pub enum SimpleLb {
-        /// Least request.
+        /// Same as `LeastRequest`.
         Unspecified = "UNSPECIFIED",
         Random = "RANDOM",
         Passthrough = "PASSTHROUGH",
@@ -219,7 +220,7 @@ choice! {
     }
 }
 
-/// A 64-bit number, which protobuf's JSON writes as a string.
+/// Deserializes a 64-bit integer, which protobuf JSON may encode as a string.
 fn number<'de, D: serde::Deserializer<'de>>(input: D) -> Result<u64, D::Error> {
     #[derive(serde::Deserialize)]
     #[serde(untagged)]

@@ -1,4 +1,4 @@
-//! The kinds by which Istio said who is heard and who may, until 1.4.
+//! The v1alpha1 authentication and RBAC resources that Istio used up to release 1.4.
 
 use std::collections::BTreeMap;
 
@@ -6,10 +6,10 @@ use super::{AuthorizationCondition, JwtHeader, JwtRule, Object};
 
 pub const AUTHENTICATION_GROUP: &str = "authentication.istio.io";
 pub const RBAC_GROUP: &str = "rbac.istio.io";
-/// The name of what there is one of in a namespace, or in the mesh.
+/// The required name of singleton resources, of which there is one per namespace or per mesh.
 pub const SINGLETON_NAME: &str = "default";
 
-/// Without a namespace, the MeshPolicy.
+/// An authentication Policy, or the MeshPolicy if it has no namespace.
 pub type Policy = Object<PolicySpec>;
 pub type ClusterRbacConfig = Object<RbacConfigSpec>;
 pub type ServiceRole = Object<ServiceRoleSpec>;
@@ -25,7 +25,7 @@ message! {
         pub principal_binding: PrincipalBinding,
     }
 
-    /// A Service beside the policy.
+    /// A Service in the policy's namespace.
     pub struct Target {
         pub name: String,
         pub ports: Vec<TargetPort>,
@@ -36,7 +36,7 @@ message! {
         pub name: String,
     }
 
-    /// `- mtls:` without a value is stored as an empty one.
+    /// A peer authentication method. `- mtls:` without a value is stored as an empty object.
     pub struct Peer {
         pub mtls: PeerTls,
     }
@@ -56,7 +56,7 @@ message! {
         pub jwks: String,
         pub jwt_headers: Vec<String>,
         pub jwt_params: Vec<String>,
-        /// A token is asked for where any of these says so; without any, everywhere.
+        /// A JWT is required for requests that match any of these rules, or for all requests if there are none.
         pub trigger_rules: Vec<TriggerRule>,
     }
 
@@ -65,7 +65,7 @@ message! {
         pub included_paths: Vec<PathMatch>,
     }
 
-    /// One of the four.
+    /// A path matcher. Exactly one field is set.
     pub struct PathMatch {
         pub exact: Option<String>,
         pub prefix: Option<String>,
@@ -102,7 +102,7 @@ message! {
         pub mode: Enforcement,
     }
 
-    /// All that is given.
+    /// A subject matches if all of its set fields match.
     pub struct Subject {
         pub user: String,
         pub group: String,
@@ -115,7 +115,7 @@ message! {
 }
 
 choice! {
-    /// Who `request.auth.principal` is.
+    /// Selects the identity that becomes `request.auth.principal`.
     pub enum PrincipalBinding {
         UsePeer = "USE_PEER",
         UseOrigin = "USE_ORIGIN",
@@ -135,13 +135,13 @@ choice! {
 
     pub enum Enforcement {
         Enforced = "ENFORCED",
-        /// Only counted.
+        /// Decisions are only counted in metrics and are not enforced.
         Permissive = "PERMISSIVE",
     }
 }
 
 impl Jwt {
-    /// The same as a RequestAuthentication says it.
+    /// Converts the JWT settings to the equivalent RequestAuthentication rule.
     pub fn rule(&self) -> JwtRule {
         let header = |name: &String| JwtHeader {
             name: name.clone(),
@@ -160,7 +160,7 @@ impl Jwt {
     }
 }
 
-/// The name in a constraint `destination.labels[NAME]`.
+/// Returns `NAME` from a constraint key `destination.labels[NAME]`.
 pub fn constrained_label(key: &str) -> Option<&str> {
     key.strip_prefix("destination.labels[")?.strip_suffix(']')
 }

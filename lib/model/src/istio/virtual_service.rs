@@ -1,4 +1,4 @@
-//! VirtualService: what happens to requests for a host.
+//! VirtualService: routing rules for the requests to a host.
 
 use std::collections::BTreeMap;
 
@@ -9,31 +9,31 @@ pub type VirtualService = Object<VirtualServiceSpec>;
 message! {
     pub struct VirtualServiceSpec {
         pub hosts: Vec<String>,
-        /// Empty means `mesh`: every sidecar.
+        /// The gateways that the routes apply to. Empty means `mesh`, that is, all sidecars.
         pub gateways: Vec<String>,
         pub http: Vec<HttpRoute>,
         pub tls: Vec<TlsRoute>,
         pub tcp: Vec<TcpRoute>,
-        /// Empty means every namespace.
+        /// The namespaces that the VirtualService is visible in. Empty means all.
         pub export_to: Vec<String>,
     }
 
     pub struct HttpRoute {
         pub name: String,
-        /// Any of them; empty matches everything.
+        /// The route applies if any entry matches. An empty list matches every request.
         pub r#match: Vec<HttpMatchRequest>,
         pub route: Vec<HttpRouteDestination>,
         pub redirect: Option<HttpRedirect>,
         pub direct_response: Option<HttpDirectResponse>,
         pub delegate: Option<Delegate>,
         pub rewrite: Option<HttpRewrite>,
-        /// Zero, like absence, means none.
+        /// The request timeout. Zero or absent means no timeout.
         pub timeout: Option<Duration>,
         pub retries: Option<HttpRetry>,
         pub fault: Option<HttpFaultInjection>,
         pub mirror: Option<Destination>,
         pub mirrors: Vec<HttpMirrorPolicy>,
-        /// Of `mirror`; absent means all.
+        /// The percentage of requests that are copied to `mirror`. Absent means all.
         pub mirror_percentage: Option<Percent>,
         pub cors_policy: Option<CorsPolicy>,
         pub headers: Option<Headers>,
@@ -41,7 +41,7 @@ message! {
 
     pub struct Delegate {
         pub name: String,
-        /// Empty means that of the VirtualService that delegates.
+        /// Defaults to the namespace of the delegating VirtualService.
         pub namespace: String,
     }
 
@@ -56,7 +56,7 @@ message! {
         pub remove: Vec<String>,
     }
 
-    /// All that is given must hold.
+    /// A request matches if all of the set fields match.
     pub struct HttpMatchRequest {
         pub name: String,
         pub uri: Option<StringMatch>,
@@ -66,7 +66,7 @@ message! {
         pub headers: BTreeMap<String, StringMatch>,
         pub without_headers: BTreeMap<String, StringMatch>,
         pub query_params: BTreeMap<String, StringMatch>,
-        /// Zero means any.
+        /// Zero matches any port.
         pub port: u32,
         pub source_labels: BTreeMap<String, String>,
         pub source_namespace: String,
@@ -77,7 +77,7 @@ message! {
 
     pub struct HttpRouteDestination {
         pub destination: Destination,
-        /// Zero for a single destination means all.
+        /// The relative share of traffic. A single destination with weight zero receives all traffic.
         pub weight: i32,
         pub headers: Option<Headers>,
     }
@@ -122,7 +122,7 @@ message! {
         pub scheme: String,
         pub port: Option<u32>,
         pub derive_port: Option<RedirectPort>,
-        /// Zero means 301.
+        /// The HTTP status of the redirect. Zero means 301.
         pub redirect_code: u32,
     }
 
@@ -131,10 +131,10 @@ message! {
         pub body: Option<HttpBody>,
     }
 
-    /// One of the two.
+    /// The body of a direct response. Exactly one field is set.
     pub struct HttpBody {
         pub string: Option<String>,
-        /// Base64.
+        /// The body as base64.
         pub bytes: Option<String>,
     }
 
@@ -150,10 +150,10 @@ message! {
     }
 
     pub struct HttpRetry {
-        /// Zero means no retries at all.
+        /// The number of retries. Zero disables retries.
         pub attempts: i32,
         pub per_try_timeout: Option<Duration>,
-        /// Conditions and status codes, separated by commas; empty means Istio's default.
+        /// A comma-separated list of retry conditions and status codes. Empty means Istio's default.
         pub retry_on: String,
         pub retry_remote_localities: Option<bool>,
         pub retry_ignore_previous_hosts: Option<bool>,
@@ -168,7 +168,7 @@ message! {
     pub struct FaultDelay {
         pub fixed_delay: Option<Duration>,
         pub exponential_delay: Option<Duration>,
-        /// Absent means all requests.
+        /// The percentage of requests to delay. Absent means all.
         pub percentage: Option<Percent>,
     }
 
@@ -177,13 +177,13 @@ message! {
         /// Name (`UNAVAILABLE`) or number of a gRPC status.
         pub grpc_status: Option<String>,
         pub http2_error: Option<String>,
-        /// Absent means all requests.
+        /// The percentage of requests to abort. Absent means all.
         pub percentage: Option<Percent>,
     }
 
     pub struct HttpMirrorPolicy {
         pub destination: Destination,
-        /// Absent means all requests.
+        /// The percentage of requests to mirror. Absent means all.
         pub percentage: Option<Percent>,
     }
 
@@ -205,7 +205,7 @@ choice! {
     }
 
     pub enum UnmatchedPreflights {
-        /// Forward.
+        /// Same as `Forward`.
         Unspecified = "UNSPECIFIED",
         Forward = "FORWARD",
         Ignore = "IGNORE",

@@ -1,4 +1,4 @@
-//! Kinds that a CustomResourceDefinition brings: its names, and rules made from what it says.
+//! Custom resource kinds: the names and the [`Rules`] derived from a CustomResourceDefinition (CRD).
 
 mod columns;
 mod jsonpath;
@@ -20,10 +20,10 @@ use columns::PrinterColumn;
 use scale::Scale;
 pub(super) use version::priority;
 
-/// Finalizers of Kubernetes' own, which name no domain.
+/// Kubernetes' standard finalizers, which have no domain prefix.
 const STANDARD_FINALIZERS: [&str; 3] = ["orphan", "foregroundDeletion", "kubernetes"];
 
-/// Why a definition defines nothing. It names the definition and the field.
+/// A CRD cannot be served. The error names the CRD and the invalid field.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("CRD {definition:?}: {field}: {why}")]
 pub struct InvalidCrd {
@@ -32,11 +32,11 @@ pub struct InvalidCrd {
     pub why: String,
 }
 
-/// An `apiextensions.k8s.io/v1` CustomResourceDefinition as far as kinds are concerned.
+/// The kinds that an `apiextensions.k8s.io/v1` CustomResourceDefinition defines.
 #[derive(Clone, Debug)]
 pub struct ParsedCrd {
     name: String,
-    /// One for each version that is served, in discovery's order.
+    /// One kind per served version, in discovery order.
     kinds: Vec<Kind>,
 }
 
@@ -50,7 +50,7 @@ impl ParsedCrd {
     }
 }
 
-/// What all versions of a custom kind have in common.
+/// The data shared by all versions of a custom kind.
 struct Common {
     definition: String,
     group: String,
@@ -62,11 +62,11 @@ struct Common {
     categories: Vec<String>,
     namespaced: bool,
     storage: String,
-    /// In discovery's order, with those that are not served.
+    /// All versions in discovery order, including those that are not served.
     versions: Vec<Version>,
-    /// The one in whose form objects are kept.
+    /// The index of the storage version.
     stored: usize,
-    /// Who converts objects between versions, where more changes than their `apiVersion`.
+    /// The conversion webhook, if conversion changes more than `apiVersion`.
     webhook: Option<Value>,
     terminating: bool,
     single_revision: bool,
@@ -77,25 +77,25 @@ struct Version {
     package: String,
     served: bool,
     subresources: &'static [Subresource],
-    /// The schema as it was written. Most kinds are never asked for it, so that it is read when somebody is.
+    /// The OpenAPI schema as JSON text. Most kinds never need it, so it is parsed on first use.
     raw_schema: Box<str>,
     schema: OnceLock<Structural>,
     columns: Vec<PrinterColumn>,
-    /// Paths that field selectors may name.
+    /// The paths that field selectors can use.
     fields: Vec<String>,
     scale: Option<Scale>,
-    /// What clients of an old version are told.
+    /// The warning returned to clients of a deprecated version.
     deprecation: Option<String>,
 }
 
-/// A custom kind in one of its versions.
+/// A custom kind in one API version.
 #[derive(Clone)]
 pub(super) struct Custom {
     common: Arc<Common>,
     index: usize,
 }
 
-/// Answers a field that all versions have in common.
+/// Declares getters for fields that all versions share.
 macro_rules! common {
     ($($name:ident,)*) => {
         $(pub fn $name(&self) -> &str { &self.common.$name })*
@@ -140,17 +140,17 @@ impl Custom {
         self.current().subresources
     }
 
-    /// The definition goes, and its objects before it.
+    /// Returns true if the CRD is being deleted, which deletes its objects first.
     pub fn is_terminating(&self) -> bool {
         self.common.terminating
     }
 
-    /// The kind in whose form objects are kept.
+    /// Returns this kind in its storage version.
     pub fn stored(&self) -> Custom {
         Custom::new(&self.common, self.common.stored)
     }
 
-    /// The same kind in another version, served or not.
+    /// Returns this kind in another version, whether or not that version is served.
     pub fn in_version(&self, version: &str) -> Option<Custom> {
         let mut versions = self.common.versions.iter();
         let index = versions.position(|it| it.name == version)?;
@@ -161,12 +161,13 @@ impl Custom {
         self.common.webhook.as_ref()
     }
 
-    /// Whether every object that is kept has this version's form, and nothing that its schema would change.
+    /// Returns true if all stored objects were written with the current version and schema, so that pruning and
+    /// defaulting would not change them.
     pub fn has_single_revision(&self) -> bool {
         self.common.single_revision
     }
 
-    /// The schema as it was written.
+    /// Returns the OpenAPI schema as specified in the CRD.
     pub fn crd_schema(&self) -> Value {
         serde_json::from_str(&self.current().raw_schema).unwrap_or_default()
     }
@@ -195,7 +196,7 @@ impl Rules for Custom {
         false
     }
 
-    /// None until a controller writes one.
+    /// A custom resource has no status until a controller writes one.
     fn initial_status(&self, _object: &Value) -> Option<Value> {
         None
     }
@@ -265,7 +266,7 @@ impl Rules for Custom {
     }
 }
 
-/// What there is to say about finalizers that an object has now and had not before.
+/// Returns warnings about the names of newly added finalizers.
 fn finalizer_warnings(new: &Value, old: Option<&Value>) -> Vec<String> {
     let before = old.map(meta::finalizers).unwrap_or_default();
     let mut added = meta::finalizers(new);

@@ -1,4 +1,4 @@
-//! What the program itself says of a kind that it serves.
+//! Static metadata of the built-in kinds: names, scope, verbs and subresources.
 
 use super::Rules;
 
@@ -14,27 +14,27 @@ pub(super) const ALL_VERBS: &[&str] = &[
 ];
 pub(super) const CREATE: &[&str] = &["create"];
 pub(super) const CREATE_GET: &[&str] = &["create", "get"];
-/// Of `proxy`: a verb for each method that is passed on.
+/// The verbs of `proxy` subresources, one for each forwarded HTTP method.
 pub(super) const PROXY_VERBS: &[&str] = &["create", "delete", "get", "patch", "update"];
 pub(super) const READ: &[&str] = &["get"];
 pub(super) const GET_LIST: &[&str] = &["get", "list"];
 pub(super) const READ_WRITE: &[&str] = &["get", "patch", "update"];
 
-/// Names a type that is not the kind itself.
+/// The body type of a subresource, where it differs from the parent kind.
 #[derive(Debug)]
 pub struct Type {
     pub group: &'static str,
     pub version: &'static str,
     pub kind: &'static str,
-    /// In OpenAPI; empty for types that describe a connection and no body.
+    /// The type's name in OpenAPI. Empty for connect options, which are not a body.
     pub definition: &'static str,
 }
 
-/// A way into part of an object, such as `pods/status`.
+/// A subresource, such as `pods/status`.
 #[derive(Debug)]
 pub struct Subresource {
     pub name: &'static str,
-    /// What is sent and answered there; `None`: the object itself.
+    /// The type of the request and response bodies, or `None` for the parent kind itself.
     pub answer: Option<Type>,
     pub verbs: &'static [&'static str],
 }
@@ -48,7 +48,7 @@ pub(super) const SCALE: Subresource = typed_subresource(
     "io.k8s.api.autoscaling.v1.Scale",
 );
 
-/// A part that is read and written as the object.
+/// Returns a subresource that is read and written as the parent kind.
 pub(super) const fn subresource(name: &'static str, verbs: &'static [&'static str]) -> Subresource {
     Subresource {
         name,
@@ -57,7 +57,7 @@ pub(super) const fn subresource(name: &'static str, verbs: &'static [&'static st
     }
 }
 
-/// A part with a type of its own, of version v1.
+/// Returns a subresource with its own body type, in version v1.
 pub(super) const fn typed_subresource(
     name: &'static str,
     verbs: &'static [&'static str],
@@ -77,7 +77,7 @@ pub(super) const fn typed_subresource(
     }
 }
 
-/// A built-in kind in one of its versions. See [`super::Kind`] for what the fields mean.
+/// A built-in kind in one API version. The getters of [`super::Kind`] document the fields.
 pub struct Row {
     pub group: &'static str,
     pub version: &'static str,
@@ -90,13 +90,13 @@ pub struct Row {
     pub verbs: &'static [&'static str],
     pub subresources: &'static [Subresource],
     pub storage: &'static str,
-    /// The version in whose form objects are kept, where that is another one.
+    /// The storage version, if it is not this one.
     pub stored: Option<&'static Row>,
     pub package: &'static str,
     pub rules: &'static dyn Rules,
 }
 
-/// The usual row of a kind of the core group: in namespaces, with every verb.
+/// Returns the default row of a core kind: namespaced, with all verbs.
 pub(super) const fn core(
     kind: &'static str,
     plural: &'static str,
@@ -122,7 +122,7 @@ pub(super) const fn core(
     }
 }
 
-/// The same in another group.
+/// Returns the default row of a kind in a named group: namespaced, with all verbs.
 pub(super) const fn grouped(
     group: &'static str,
     package: &'static str,
@@ -139,7 +139,7 @@ pub(super) const fn grouped(
     }
 }
 
-/// A question that is answered and never stored.
+/// Returns the row of a review kind, which is create-only and never stored.
 pub(super) const fn review(
     group: &'static str,
     package: &'static str,

@@ -1,4 +1,5 @@
-//! What can be particular to a kind. Each method has the answer of a plain kind, so a file says only what differs.
+//! The [`Rules`] trait: kind-specific behaviour, like a registry strategy in kube-apiserver. Every method has a
+//! default, so a kind implements only what differs.
 
 use serde_json::{Value, json};
 
@@ -8,126 +9,127 @@ use crate::status::FieldError;
 use crate::table::{Column, since};
 use crate::validate::{FieldFormats, name};
 
-/// Faults found, each with its field.
+/// A list of validation errors, each with its field path.
 pub type Errors = Vec<FieldError>;
 
-/// What Kubernetes' roles `view`, `edit` and `admin` allow of a kind, as resources with their parts (`pods/log`).
-/// `edit` has all that `view` has, and `admin` all that `edit` has.
+/// The permissions that Kubernetes' default roles `view`, `edit` and `admin` have for a kind, as resources and
+/// subresources (`pods/log`). `edit` includes `view`, and `admin` includes `edit`.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Grants {
-    /// `view` may read these.
+    /// Resources that `view` can read.
     pub view: &'static [&'static str],
-    /// `edit` may read these, too.
+    /// Additional resources that `edit` can read.
     pub edit_reads: &'static [&'static str],
-    /// `edit` may write these.
+    /// Resources that `edit` can write.
     pub edit: &'static [&'static str],
-    /// `edit` may create these, no more.
+    /// Resources that `edit` can only create.
     pub edit_creates: &'static [&'static str],
-    /// `admin` may read and write these.
+    /// Resources that `admin` can read and write.
     pub admin: &'static [&'static str],
 }
 
-/// See the module's page. Objects come checked against the schema; on anything else the answers are still well-formed.
+/// Kind-specific defaulting, strategy, validation, table output and permissions. Objects have normally passed the
+/// schema check, but the methods return well-formed results for any input.
 pub trait Rules: Send + Sync {
     // Defaults.
 
-    /// Fills in what a manifest leaves out; applying it again changes nothing.
+    /// Fills in the defaults. Must be idempotent.
     fn default(&self, _object: &mut Value) {}
 
-    // Strategy: what the server itself writes.
+    // Strategy: the fields that the server sets.
 
-    /// Whether changes of the specification are counted in `metadata.generation`.
+    /// Returns true if spec changes increment `metadata.generation`.
     fn tracks_generation(&self) -> bool {
         false
     }
 
-    /// Whether those of the annotations are counted, too.
+    /// Returns true if annotation changes also increment `metadata.generation`.
     fn annotations_bump_generation(&self) -> bool {
         false
     }
 
-    /// Whether a PUT of an object that does not exist creates it.
+    /// Returns true if a PUT of an object that does not exist creates it.
     fn allows_create_on_update(&self) -> bool {
         false
     }
 
-    /// Whether an update must say which version it replaces.
+    /// Returns true if an update must specify a `resourceVersion`.
     fn requires_resource_version(&self) -> bool {
         false
     }
 
-    /// Whether who writes the status may also label and annotate: not with custom resources.
+    /// Returns true if a status update can also change labels and annotations. False for custom resources.
     fn status_can_update_metadata(&self) -> bool {
         true
     }
 
-    /// Whether what belongs to an object outlives it where a deletion does not say: as it was when kinds came without
-    /// garbage collection.
+    /// Returns true if deletion orphans dependents by default, as it does for kinds that predate garbage collection.
     fn orphans_dependents(&self) -> bool {
         false
     }
 
-    /// Fits a new object for storing, beside its status.
+    /// Prepares a new object for storage, except for its status.
     fn prepare_create(&self, _object: &mut Value) {}
 
-    /// The status of a new object of a kind whose status is a part of its own; `None`: none until someone writes it.
+    /// Returns the status of a new object of a kind with a status subresource. `None` leaves the status absent until it
+    /// is written.
     fn initial_status(&self, _object: &Value) -> Option<Value> {
         Some(json!({}))
     }
 
-    /// Fits a changed object for storing. Metadata and status are as stored already.
+    /// Prepares an updated object for storage. The server-managed metadata and the status have already been copied from
+    /// the stored object.
     fn prepare_update(&self, _new: &mut Value, _old: &Value) {}
 
-    /// Fits a changed status for storing. Everything else is as stored already.
+    /// Prepares a status update for storage. All other fields have already been copied from the stored object.
     fn prepare_status(&self, _new: &mut Value, _old: &Value) {}
 
-    /// Fits an object whose deletion begins for the time until it is gone.
+    /// Updates an object when its deletion begins, for example to add a finalizer.
     fn prepare_delete(&self, _object: &mut Value, _now: jiff::Timestamp) {}
 
-    /// Where a Scale's numbers are, as fields with dots between them: the one that is wanted, and the one that there is.
+    /// Returns the dot-separated paths of the desired and the current replica count for the `scale` subresource.
     fn replica_paths(&self) -> (&str, &str) {
         ("spec.replicas", "status.replicas")
     }
 
-    /// The selector of a Scale, as text.
+    /// Returns the label selector string for the `scale` subresource.
     fn scale_selector(&self, object: &Value) -> Option<String> {
         let selector = object.get("spec")?.get("selector")?;
         Some(LabelSelector::from_json(selector).ok()?.to_string())
     }
 
-    /// From the form of this version to the stored one; the caller changes `apiVersion`.
+    /// Converts an object from this version to the storage version. The caller updates `apiVersion`.
     fn to_stored(&self, _object: &mut Value) {}
 
-    /// From the stored form to that of this version.
+    /// Converts an object from the storage version to this version.
     fn to_served(&self, _object: &mut Value) {}
 
     // Validation.
 
-    /// What single fields must look like, those of the status too.
+    /// Returns the required formats of individual fields, including status fields.
     fn field_formats(&self) -> FieldFormats {
         &[]
     }
 
-    /// Faults of an object's name.
+    /// Validates an object's name and returns the error messages.
     fn validate_name(&self, name: &str) -> Vec<String> {
         name::subdomain(name)
     }
 
-    /// Faults of what is in an object, whether it is new or changed.
+    /// Validates an object on both create and update.
     fn validate(&self, _object: &Value, _errors: &mut Errors) {}
 
-    /// Faults that only a new object can have.
+    /// Performs the validation that applies only on create.
     fn validate_create(&self, _object: &Value, _errors: &mut Errors) {}
 
-    /// Faults that an object has only where it is written in this version, which is not the stored one. It comes in the
-    /// form of that.
+    /// Performs the validation that applies only to writes through this non-storage version. The object has already
+    /// been converted to the storage version.
     fn validate_in_version(&self, _new: &Value, _old: Option<&Value>, _errors: &mut Errors) {}
 
-    /// Changes that are not allowed.
+    /// Validates that an update changes no immutable fields.
     fn validate_update(&self, _new: &Value, _old: &Value, _errors: &mut Errors) {}
 
-    /// All faults of an object, of which `old` is what it was before a change. Answers with what is odd about the change,
-    /// though it is allowed.
+    /// Validates an object and, if `old` is given, the update. Returns warnings about the change.
     fn validate_with_warnings(
         &self,
         new: &Value,
@@ -141,10 +143,10 @@ pub trait Rules: Send + Sync {
         Vec::new()
     }
 
-    /// Faults of a changed status.
+    /// Validates a status update.
     fn validate_status(&self, _new: &Value, _old: &Value, _errors: &mut Errors) {}
 
-    /// All faults of a changed status, and what is odd about it, though it is allowed.
+    /// Validates a status update and returns warnings about it.
     fn validate_status_with_warnings(
         &self,
         new: &Value,
@@ -155,18 +157,18 @@ pub trait Rules: Send + Sync {
         Vec::new()
     }
 
-    /// What is odd about an object, though it is allowed.
+    /// Returns warnings about an object that is valid but suspicious.
     fn warnings(&self, _object: &Value) -> Vec<String> {
         Vec::new()
     }
 
-    // What people see and ask by.
+    // Table output and field selectors.
 
     fn columns(&self) -> Vec<Column<'_>> {
         vec![Column::NAME, Column::CREATED_AT]
     }
 
-    /// The cells of one row, in the order of the columns.
+    /// Returns the cells of an object's table row, in column order.
     fn cells(&self, object: &Value, _now: jiff::Timestamp) -> Vec<Value> {
         vec![
             meta::name(object).into(),
@@ -174,39 +176,39 @@ pub trait Rules: Send + Sync {
         ]
     }
 
-    /// Conditions of the row itself, by which kubectl tells a finished pod.
+    /// Returns the conditions of the table row, from which kubectl recognizes a completed pod.
     fn row_conditions(&self, _object: &Value) -> Option<Value> {
         None
     }
 
-    /// The fields that a field selector may name, where there are more than name and namespace.
+    /// Returns the fields that field selectors can use, or `None` if there are only name and namespace.
     fn fields(&self) -> Option<Vec<&str>> {
         None
     }
 
-    /// Today's name of a field that has an older one.
+    /// Maps a legacy field selector name to its current name.
     fn field_name<'a>(&self, field: &'a str) -> &'a str {
         field
     }
 
-    /// The value of a selectable field, where that is not just the text at its path.
+    /// Returns the value of a selectable field if it is not simply the string at that path.
     fn field(&self, _object: &Value, _field: &str) -> Option<String> {
         None
     }
 
-    /// What clients are told where there is something better today, in Kubernetes' words.
+    /// Returns Kubernetes' deprecation warning for this kind and version, if it is deprecated.
     fn deprecation_warning(&self) -> Option<&str> {
         None
     }
 
-    // Ownership of fields.
+    // Field ownership.
 
-    /// The parts that an object has before anyone writes them, and that nobody owns as such.
+    /// Returns the empty object: the structure that exists before any write and that no field manager owns.
     fn empty_object(&self) -> Value {
         json!({"metadata": {}, "spec": {}, "status": {}})
     }
 
-    // Permissions.
+    // RBAC.
 
     fn grants(&self) -> Grants {
         Grants::default()
@@ -303,11 +305,11 @@ pub trait Rules: Send + Sync {
     }
 }
 
-/// For kinds about which there is nothing particular.
+/// The [`Rules`] of kinds that need no specific behaviour.
 pub struct Plain;
 impl Rules for Plain {}
 
-/// The age of an object, as the columns show it.
+/// Returns the Age cell of an object's table row.
 pub(super) fn age(object: &Value, now: jiff::Timestamp) -> Value {
     since(meta::creation_timestamp(object), now).into()
 }

@@ -1,4 +1,4 @@
-//! The table of all kinds that are served at one moment.
+//! The table of all served kinds, built-in and custom, at one point in time.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -8,12 +8,12 @@ use super::custom::{InvalidCrd, ParsedCrd, priority};
 use super::{BUILT_IN, Kind};
 use crate::openapi::Documents;
 
-/// Why a table cannot be: nothing is served then that was not before.
+/// The reason that a CRD cannot be added to the table. Its kinds are not served.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KindsError {
     #[error(transparent)]
     Definition(#[from] InvalidCrd),
-    /// Two definitions, or a definition and the program, claim one name.
+    /// Two CRDs, or a CRD and a built-in kind, use the same name.
     #[error("{definition} defines {what} {name}, which {other} defines already")]
     Taken {
         definition: String,
@@ -23,16 +23,16 @@ pub enum KindsError {
     },
 }
 
-/// An immutable snapshot: a request that holds it sees one table from beginning to end.
+/// An immutable snapshot of the served kinds. A request that holds it sees the same table throughout.
 pub struct Kinds {
     all: Vec<Kind>,
-    /// Where those of one resource name are, of whatever group and version.
+    /// Indexes into `all` by plural resource name, across groups and versions.
     by_resource: BTreeMap<String, Vec<usize>>,
-    /// The same by the name of the kind.
+    /// Indexes into `all` by kind name, across groups and versions.
     by_kind: BTreeMap<String, Vec<usize>>,
-    /// Where those of each group and version are: they are neighbours.
+    /// The range of `all` that each group version occupies.
     groups: Vec<Range<usize>>,
-    /// The OpenAPI documents of this table, made when somebody first asks.
+    /// The OpenAPI documents for this table, built on first request.
     pub(crate) documents: Documents,
 }
 
@@ -42,7 +42,7 @@ impl std::fmt::Debug for Kinds {
     }
 }
 
-/// Who claims a name of a group, by what the name is for.
+/// The owner of each group-qualified kind and resource name, for detecting conflicts.
 struct NameOwners(BTreeMap<(&'static str, String), String>);
 
 impl NameOwners {
@@ -53,14 +53,14 @@ impl NameOwners {
         ]
     }
 
-    /// Those of the program itself.
+    /// Returns the names that the built-in kinds own.
     fn built_in() -> NameOwners {
         let built_in = Kinds::built_in();
         let claims = built_in.all.iter().flat_map(NameOwners::of);
         NameOwners(claims.map(|it| (it, "Trireme itself".to_owned())).collect())
     }
 
-    /// The kinds of a definition whose names nobody else has.
+    /// Reserves the names of a CRD and returns its kinds, or fails if a name is taken.
     fn reserve(&mut self, definition: &ParsedCrd) -> Result<Vec<Kind>, KindsError> {
         let served = definition.kinds();
         let names = served.first().map(NameOwners::of);
@@ -82,7 +82,7 @@ impl NameOwners {
 }
 
 impl Kinds {
-    /// What the program serves by itself.
+    /// Returns the table of the built-in kinds.
     pub fn built_in() -> Arc<Kinds> {
         static KINDS: OnceLock<Arc<Kinds>> = OnceLock::new();
         let make = || {
@@ -93,7 +93,7 @@ impl Kinds {
         KINDS.get_or_init(make).clone()
     }
 
-    /// The built-in kinds, and those of these definitions, which have to agree with each other.
+    /// Returns the table of the built-in kinds and those of the given CRDs. Fails on any name conflict.
     pub fn with(definitions: &[ParsedCrd]) -> Result<Kinds, KindsError> {
         let (kinds, mut rejected) = Kinds::serving(definitions);
         match rejected.is_empty() {
@@ -102,8 +102,8 @@ impl Kinds {
         }
     }
 
-    /// The built-in kinds, and those of each definition that takes no name from anything before it. Answers with what is wrong
-    /// with the others, too.
+    /// Returns the table of the built-in kinds and those of each CRD that does not conflict with an earlier one, and
+    /// the errors of the skipped CRDs.
     pub fn serving<'a>(
         definitions: impl IntoIterator<Item = &'a ParsedCrd>,
     ) -> (Kinds, Vec<KindsError>) {
@@ -120,7 +120,7 @@ impl Kinds {
     }
 
     fn of(mut all: Vec<Kind>) -> Kinds {
-        // Groups as they come, and in them the preferred version first.
+        // Keep the groups in order of appearance, with the preferred version first in each.
         let mut positions: BTreeMap<String, usize> = BTreeMap::new();
         for kind in &all {
             let next = positions.len();
@@ -152,19 +152,19 @@ impl Kinds {
         }
     }
 
-    /// Every kind in each of its versions, in discovery's order: core first, the versions of a group as neighbours and the
-    /// preferred one first.
+    /// Returns every kind in each of its versions, in discovery order: core first, and the versions of a group together
+    /// with the preferred one first.
     pub fn all(&self) -> &[Kind] {
         &self.all
     }
 
-    /// Group and version of every group served, in the same order.
+    /// Returns every served group and version, in discovery order.
     pub fn groups(&self) -> Vec<(&str, &str)> {
         let first = self.groups.iter().map(|group| &self.all[group.start]);
         first.map(|kind| (kind.group(), kind.version())).collect()
     }
 
-    /// The kinds of one version of a group.
+    /// Returns the kinds of one group version.
     pub fn of_group<'a>(
         &'a self,
         group: &'a str,
@@ -178,18 +178,18 @@ impl Kinds {
         self.all[found.cloned().unwrap_or(0..0)].iter()
     }
 
-    /// The kind behind a resource path; an empty `version` asks for the preferred one.
+    /// Looks up a kind by resource name. An empty `version` selects the preferred version.
     pub fn find(&self, group: &str, version: &str, plural: &str) -> Option<&Kind> {
         self.pick(self.by_resource.get(plural)?, group, version)
     }
 
-    /// The kind that an object's `apiVersion` and `kind` name.
+    /// Looks up a kind by an object's `apiVersion` and `kind`.
     pub fn find_kind(&self, api_version: &str, kind: &str) -> Option<&Kind> {
         let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
         self.pick(self.by_kind.get(kind)?, group, version)
     }
 
-    /// The first of these of a group and version; an empty version is any.
+    /// Returns the first kind at these indexes that has the group and version. An empty version matches any.
     fn pick(&self, positions: &[usize], group: &str, version: &str) -> Option<&Kind> {
         positions
             .iter()
@@ -197,7 +197,7 @@ impl Kinds {
             .find(|kind| kind.group() == group && (version.is_empty() || kind.version() == version))
     }
 
-    /// A kind, and then the others in whose form the same objects are served.
+    /// Returns the kind, followed by the other versions in which the same objects are served.
     pub fn versions_of(&self, kind: &Kind) -> Vec<Kind> {
         let positions = self.by_resource.get(kind.plural()).into_iter().flatten();
         let others = positions
@@ -206,12 +206,12 @@ impl Kinds {
         std::iter::once(kind).chain(others).cloned().collect()
     }
 
-    /// Every kind whose objects are stored and can be followed, each storage once.
+    /// Returns the stored, watchable kinds, one per storage prefix.
     pub fn watchable(&self) -> Vec<Kind> {
         let chosen = |kind: &Kind| {
             let stored = kind.stored();
             let (group, plural) = (stored.group(), stored.plural());
-            // A definition may keep objects in a version that it does not serve: the preferred one stands for it then.
+            // A CRD's storage version may not be served. Use the preferred version in that case.
             let own = self.find(group, stored.version(), plural);
             own.or_else(|| self.find(group, "", plural)) == Some(kind)
         };

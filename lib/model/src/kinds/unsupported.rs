@@ -1,9 +1,9 @@
-//! What Kubernetes serves, or served, and this program does not: each with what serves the purpose here. Whoever asks for it
-//! is told so, beside that it is not found.
+//! Current and former Kubernetes resources that Trireme does not serve. The 404 response for each of them names the
+//! alternative.
 
 use super::Kinds;
 
-/// Group, resource (empty: all of the group), and what there is instead.
+/// The unsupported resources: group, resource (empty for the whole group) and alternative.
 const UNSUPPORTED: &[(&str, &str, &str)] = &[
     (
         "resource.k8s.io",
@@ -47,11 +47,11 @@ const UNSUPPORTED: &[(&str, &str, &str)] = &[
     ),
 ];
 
-/// Where the first kinds beside the core group were, until each got a group of its own.
+/// The legacy group whose kinds have since moved to groups of their own.
 const EXTENSIONS_GROUP: &str = "extensions";
 
-/// What serves the purpose of something that is not served; `None` where nothing is known of it. An empty `plural` asks about
-/// the group.
+/// Returns the alternative to a resource that is not served, or `None` if none is known. An empty `plural` refers to
+/// the whole group.
 pub fn alternative_for(kinds: &Kinds, group: &str, version: &str, plural: &str) -> Option<String> {
     let is_match =
         |entry: &&(&str, &str, &str)| entry.0 == group && (entry.1.is_empty() || entry.1 == plural);
@@ -70,8 +70,9 @@ pub fn alternative_for(kinds: &Kinds, group: &str, version: &str, plural: &str) 
 mod tests {
     use super::*;
 
-    /// What kube-apiserver 1.36 serves when nobody asks for more: group and version, then the resources with their parts.
-    /// Left out are the groups admissionregistration.k8s.io, certificates.k8s.io and flowcontrol.apiserver.k8s.io.
+    /// The resources that kube-apiserver 1.36 serves by default: each group version, followed by its resources with
+    /// their subresources. The groups `admissionregistration.k8s.io`, `certificates.k8s.io` and
+    /// `flowcontrol.apiserver.k8s.io` are omitted.
     const KUBERNETES: &str = include_str!("kubernetes.txt");
 
     #[test]

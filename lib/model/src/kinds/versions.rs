@@ -1,8 +1,8 @@
-//! Objects of defined kinds between the store and the versions that they are served in.
+//! Conversion of custom resources between storage and their served versions.
 //!
-//! An object stays in the form that it was written in, whatever its definition says since. Whoever reads it brings it to the
-//! schema that its version has today ([`Kind::apply_schema`]), and then to the version that is asked for ([`Kind::convert_from_other_version`]), where a
-//! webhook may come in between ([`Kind::conversion_webhook`]).
+//! An object stays stored as it was written, even if its CRD changes later. A read first prunes and defaults it with
+//! the current schema of its version ([`Kind::apply_schema`]), and then converts it to the requested version
+//! ([`Kind::convert_from_other_version`]), possibly through a conversion webhook ([`Kind::conversion_webhook`]).
 
 use serde_json::Value;
 
@@ -10,7 +10,7 @@ use super::{Kind, Origin};
 use crate::meta::map_mut;
 
 impl Kind {
-    /// Whether objects lie in the store as this kind shows them.
+    /// Returns true if stored objects can be served as this kind without conversion or defaulting.
     pub fn serves_stored_form(&self) -> bool {
         match &self.0 {
             Origin::BuiltIn(_) => self.stored() == *self,
@@ -18,7 +18,8 @@ impl Kind {
         }
     }
 
-    /// The same kind in the version that an object names, served or not. Built-in kinds have none that objects could be in.
+    /// Returns this custom kind in the version that `api_version` names, served or not. Returns `None` for built-in
+    /// kinds, whose objects are always stored in one version.
     pub fn in_version(&self, api_version: &str) -> Option<Kind> {
         let Origin::Custom(custom) = &self.0 else {
             return None;
@@ -27,7 +28,7 @@ impl Kind {
         custom.in_version(version).map(Kind::custom)
     }
 
-    /// Who converts objects between versions, as the definition describes it. None: only their `apiVersion` changes.
+    /// Returns the CRD's conversion webhook configuration. `None` means that conversion only changes `apiVersion`.
     pub fn conversion_webhook(&self) -> Option<&Value> {
         match &self.0 {
             Origin::BuiltIn(_) => None,
@@ -35,8 +36,7 @@ impl Kind {
         }
     }
 
-    /// Fits an object of this version that was written some time ago: fields that are known no longer go, new ones get their
-    /// defaults.
+    /// Applies the current schema to a stored object of this version: prunes unknown fields and fills in new defaults.
     pub fn apply_schema(&self, object: &mut Value) {
         if let Origin::Custom(custom) = &self.0 {
             let schema = custom.schema();
@@ -46,7 +46,7 @@ impl Kind {
         }
     }
 
-    /// Takes an object over from another version.
+    /// Converts an object from another version by setting its `apiVersion` and pruning unknown fields.
     pub fn convert_from_other_version(&self, object: &mut Value) {
         if let Origin::Custom(custom) = &self.0 {
             map_mut(object).insert("apiVersion".to_owned(), self.api_version().into());

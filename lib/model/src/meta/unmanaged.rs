@@ -1,11 +1,12 @@
-//! Objects without the managers of their fields, which are half of a small object and of use to writes alone.
+//! Decodes objects without `metadata.managedFields`, which is half the size of a small object and is only needed for
+//! writes.
 
 use std::fmt;
 
 use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, Visitor};
 use serde_json::{Error, Map, Value};
 
-/// Reads a map without one field, which is named by the way to it.
+/// Deserializes a map, skipping the field at the given path.
 #[derive(Clone, Copy)]
 struct SkipField<'a>(&'a [&'a str]);
 
@@ -41,7 +42,7 @@ impl<'de> Visitor<'de> for SkipField<'_> {
     }
 }
 
-/// Reads an object's JSON, but for `metadata.managedFields`.
+/// Decodes an object from JSON, skipping `metadata.managedFields`.
 pub fn read_unmanaged(json: &[u8]) -> Result<Value, Error> {
     let mut input = serde_json::Deserializer::from_slice(json);
     SkipField(&["metadata", "managedFields"]).deserialize(&mut input)

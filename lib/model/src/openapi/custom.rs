@@ -1,7 +1,7 @@
-//! Types of custom resources, as their definitions give them.
+//! OpenAPI definitions for custom resources, derived from their CRD schemas.
 //!
-//! Version 2 of OpenAPI cannot say everything that a schema says, and kubectl takes what is left at its word: where unknown
-//! fields are allowed, or no value is, the type stays open.
+//! OpenAPI v2 cannot express every schema feature, and kubectl enforces what remains literally. Types that allow
+//! unknown fields or null are therefore left unconstrained in v2.
 
 use serde_json::{Map, Value, json};
 
@@ -12,7 +12,7 @@ use crate::kinds::Kind;
 
 const PRESERVE_UNKNOWN_FIELDS: &str = "x-kubernetes-preserve-unknown-fields";
 
-/// The types of a kind and of its lists, by name; references are as in version 2.
+/// Returns the definitions of a kind and its list type, by name. References use the v2 syntax.
 pub fn definitions(kind: &Kind, spec_version: SpecVersion) -> Map<String, Value> {
     let mut object = object(kind, spec_version);
     let mut list = list_of(kind);
@@ -49,7 +49,7 @@ fn object(kind: &Kind, spec_version: SpecVersion) -> Value {
     schema
 }
 
-/// The fields that every object has.
+/// Adds the `apiVersion`, `kind` and `metadata` properties.
 fn add_common(schema: &mut Value) {
     let properties = child(schema, "properties");
     for (name, description) in [
@@ -67,7 +67,7 @@ fn add_common(schema: &mut Value) {
     properties.insert("metadata".to_owned(), metadata);
 }
 
-/// Calls `visit` with the schema of each value within one.
+/// Calls `visit` on each direct subschema: properties, items and additional properties.
 fn for_each_subschema(schema: &mut Value, visit: &mut dyn FnMut(&mut Value)) {
     let Some(map) = schema.as_object_mut() else {
         return;
@@ -82,7 +82,7 @@ fn for_each_subschema(schema: &mut Value, visit: &mut dyn FnMut(&mut Value)) {
     }
 }
 
-/// Objects within the object say what they are.
+/// Adds the standard object fields to embedded resources and makes `apiVersion` and `kind` required.
 fn embed(schema: &mut Value, spec_version: SpecVersion) {
     for_each_subschema(schema, &mut |inner| embed(inner, spec_version));
     let open = spec_version == SpecVersion::V2 && schema[PRESERVE_UNKNOWN_FIELDS] == true;
@@ -99,7 +99,7 @@ fn embed(schema: &mut Value, spec_version: SpecVersion) {
     schema["required"] = required.into();
 }
 
-/// Leaves out what version 2 has no words for.
+/// Removes the schema features that OpenAPI v2 does not support.
 fn simplify(schema: &mut Value) {
     let Some(map) = schema.as_object_mut() else {
         return;

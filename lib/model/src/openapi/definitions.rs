@@ -1,4 +1,4 @@
-//! Schemas of all types, in v2 form, with the extensions that patching and explaining need.
+//! OpenAPI v2 definitions of all built-in types, with the extensions that patching and `kubectl explain` need.
 
 use serde_json::{Map, Value, json};
 
@@ -17,7 +17,7 @@ const SCHEMA_OR_STRINGS: &str =
     "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.JSONSchemaPropsOrStringArray";
 pub const META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.";
 
-/// Every type that the program itself knows, by name.
+/// Returns the definitions of all built-in types, by name.
 pub fn definitions() -> Map<String, Value> {
     let kinds = &Kinds::built_in();
     let mut definitions = described();
@@ -30,7 +30,7 @@ pub fn definitions() -> Map<String, Value> {
             "io.k8s.apimachinery.pkg.util.intstr.IntOrString",
             json!({"type": "string", "format": "int-or-string"}),
         ),
-        // Parts of schemas that are of more than one type: none is told.
+        // These JSON Schema types are unions, so no type is declared.
         (SCHEMA_VALUE, json!({})),
         (SCHEMA_OR_ARRAY, json!({})),
         (SCHEMA_OR_BOOL, json!({})),
@@ -64,7 +64,7 @@ pub fn definitions() -> Map<String, Value> {
     definitions
 }
 
-/// Where Kubernetes says nothing of a field, what it says of the field's type.
+/// Gives fields that have no upstream description the description of their type.
 fn describe_by_types(definitions: &mut Map<String, Value>) {
     let types: Map<String, Value> = definitions
         .iter()
@@ -82,7 +82,7 @@ fn describe_by_types(definitions: &mut Map<String, Value>) {
     }
 }
 
-/// A type of a version that Kubernetes describes no more, in the words for its successor.
+/// Copies descriptions from the v1 type to an older version that Kubernetes does not describe.
 fn inherit_descriptions(mut schema: Value, current: &Value) -> Value {
     schema["description"] = current["description"].clone();
     for (name, property) in schema["properties"].as_object_mut().into_iter().flatten() {
@@ -93,7 +93,7 @@ fn inherit_descriptions(mut schema: Value, current: &Value) -> Value {
     schema
 }
 
-/// A type that is described in the table of types itself.
+/// Builds the definition of a type from its entry in the type table.
 fn from_type_table(kinds: &Kinds, each: &Type) -> Value {
     let mut properties = Map::new();
     let is_object = kinds
@@ -144,7 +144,7 @@ fn from_type_table(kinds: &Kinds, each: &Type) -> Value {
     schema
 }
 
-/// What is said of fields that nobody describes: parts of every object, and what only a version had that is gone.
+/// Returns the fallback description for standard object fields and for fields that exist only in removed API versions.
 fn fallback_description(field: &str) -> &'static str {
     match field {
         "metadata" => "Standard object's metadata.",
@@ -157,7 +157,7 @@ fn fallback_description(field: &str) -> &'static str {
     }
 }
 
-/// The fields that JSON shows of a type, those of inlined ones among them.
+/// Returns the fields of a type as they appear in JSON, with inlined structs flattened.
 fn json_fields(each: &Type) -> Vec<&Field> {
     let fields = each.fields.iter().flat_map(|field| match field.shape {
         Shape::Struct(index) if field.inline => json_fields(&tree().types[index]),
@@ -166,7 +166,7 @@ fn json_fields(each: &Type) -> Vec<&Field> {
     fields.collect()
 }
 
-/// One value of a field.
+/// Returns the schema of a field's value, or of its elements for a list or map.
 fn schema_of(field: &Field) -> Value {
     match field.shape {
         Shape::Struct(index) | Shape::Or(index, _) => {
@@ -194,7 +194,7 @@ fn schema_of(field: &Field) -> Value {
     }
 }
 
-/// Takes from a v2 document the types that an old client would hold old spellings against.
+/// Removes the type from v2 fields that also accept a legacy syntax, which old clients would otherwise reject.
 pub fn loosen(definitions: &mut Map<String, Value>) {
     for each in &tree().types {
         for field in each.fields.iter().filter(|field| field.loose) {
@@ -208,7 +208,7 @@ pub fn loosen(definitions: &mut Map<String, Value>) {
     }
 }
 
-/// Descriptions, types and required fields, as Kubernetes gives them: build.rs takes them out of crate k8s-openapi.
+/// Returns the upstream descriptions, types and required fields, which `build.rs` extracts from k8s-openapi.
 fn described() -> Map<String, Value> {
     serde_json::from_str(include_str!(concat!(env!("OUT_DIR"), "/definitions.json")))
         .expect("build.rs writes JSON")
@@ -233,7 +233,7 @@ pub fn list_of(kind: &Kind) -> Value {
     })
 }
 
-/// Group, version and kind that each definition stands for, where it is one of an object of its own.
+/// Returns the group, version and kind triples of a definition, if it is a top-level object type.
 fn group_version_kinds(kinds: &Kinds, name: &str) -> Vec<(String, String, String)> {
     let owned = |group: &str, version: &str, kind: &str| {
         vec![(group.to_owned(), version.to_owned(), kind.to_owned())]
@@ -275,19 +275,19 @@ fn extend(kinds: &Kinds, name: &str, schema: &mut Value) {
             .iter()
             .map(|(group, version, kind)| json!({"group": group, "version": version, "kind": kind}))
             .collect();
-        // The crate's types always carry metadata; the API does not ask for it.
+        // k8s-openapi marks `metadata` as required, but the API does not require it.
         make_optional(schema, "metadata");
     }
     let Some(index) = tree().index(name) else {
         return;
     };
-    // The crate asks for the name of every reference within a namespace; Kubernetes does not.
+    // k8s-openapi requires `name` in a `LocalObjectReference`, but Kubernetes does not.
     let reference = tree().index("io.k8s.api.core.v1.LocalObjectReference");
     let refers = |field: &Field| field.inline && Some(field.shape) == reference.map(Shape::Struct);
     if reference == Some(index) || tree().types[index].fields.iter().any(refers) {
         make_optional(schema, "name");
     }
-    // Clients that merge lists by themselves need the default of a key.
+    // Clients that merge lists locally need the default value of each list key.
     if matches!(
         name,
         "io.k8s.api.core.v1.ContainerPort" | "io.k8s.api.core.v1.ServicePort"
@@ -337,7 +337,7 @@ fn extend_field(field: &Field, schema: &mut Value) {
     }
 }
 
-/// One definition in v3 form; the names it refers to are added to `open`.
+/// Converts a definition to OpenAPI v3 and appends the names that it references to `pending`.
 pub fn to_v3(name: &str, definition: &Value, pending: &mut Vec<String>) -> Value {
     let described = |schema: Value| {
         let mut schema = schema;
@@ -365,7 +365,7 @@ fn convert(value: &Value, pending: &mut Vec<String>) -> Value {
                         let target = target.strip_prefix(V2_PREFIX).unwrap_or(target);
                         pending.push(target.to_owned());
                         let reference = json!({"$ref": format!("{V3_PREFIX}{target}")});
-                        // OpenAPI v3 ignores what stands beside a reference, so one with company is wrapped.
+                        // OpenAPI v3 ignores siblings of `$ref`, so a reference with siblings is wrapped in `allOf`.
                         if map.len() == 1 {
                             return reference;
                         }
@@ -395,7 +395,7 @@ mod tests {
             .iter()
             .filter(|each| each.name.starts_with("io.k8s."))
         {
-            // Those that only protobuf has are no part of JSON.
+            // Protobuf-only types have no JSON definition.
             if let Some(schema) = described.get(each.name) {
                 assert!(schema["description"].is_string(), "{}", each.name);
             }

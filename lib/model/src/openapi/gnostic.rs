@@ -1,6 +1,7 @@
-//! The v2 document in protobuf, as gnostic's `openapi.v2.Document` (field numbers from its `OpenAPIv2.proto`).
+//! Encodes the OpenAPI v2 document as gnostic's `openapi.v2.Document` protobuf (field numbers from `OpenAPIv2.proto`).
 //!
-//! Only what our own document uses is written. Extensions and defaults travel as YAML text, of which JSON is a part.
+//! Only the fields that our document uses are written. Extensions and defaults are encoded as YAML strings; JSON is
+//! valid YAML.
 
 use serde_json::{Map, Value};
 
@@ -24,7 +25,7 @@ fn put_strings(out: &mut Vec<u8>, number: u32, value: Option<&Value>) {
     }
 }
 
-/// `name` and `value` of one of gnostic's Named… messages.
+/// Encodes the `name` and `value` of one of gnostic's `Named*` messages.
 fn named(name: &str, value: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
     put_bytes(&mut out, 1, name.as_bytes());
@@ -45,7 +46,7 @@ fn entries(value: Option<&Value>) -> impl Iterator<Item = (&String, &Map<String,
     map.filter_map(|(name, value)| value.as_object().map(|value| (name, value)))
 }
 
-/// Each piece has some of the document's paths and definitions.
+/// Encodes the document. Each chunk contains some of its paths and definitions.
 pub fn document(about: &Value, chunks: impl Iterator<Item = Value>) -> Vec<u8> {
     let mut out = Vec::new();
     put_bytes(&mut out, 1, b"2.0");
@@ -121,7 +122,7 @@ fn put_parameters(out: &mut Vec<u8>, number: u32, list: Option<&Value>) {
     }
 }
 
-/// Body, query and path parameters.
+/// Encodes a body, query or path parameter.
 fn parameter(parameter: &Map<String, Value>) -> Vec<u8> {
     let location = parameter.get("in").and_then(Value::as_str).unwrap_or("");
     let mut out = Vec::new();
@@ -137,7 +138,7 @@ fn parameter(parameter: &Map<String, Value>) -> Vec<u8> {
         put_bytes(&mut out, 1, &body);
         return out;
     }
-    // The two differ in that query parameters have one field more before their type.
+    // Query parameters have one more field before `type` than path parameters, which shifts the field numbers.
     let (variant, kind, unique) = if location == "query" {
         (3, 6, 20)
     } else {

@@ -1,4 +1,4 @@
-//! The v2 document of several servers: this program's, with what others say of the groups that they answer for.
+//! Merges the OpenAPI v2 documents of aggregated API servers into the local one.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
@@ -8,10 +8,10 @@ use serde_json::{Map, Value, json};
 use super::{Document, add_entries, definitions, gnostic, hash, info, v2, v2_protobuf};
 use crate::kinds::Kinds;
 
-/// Where the definitions of a v2 document begin.
+/// Marks the start of the definitions in an encoded v2 document.
 const DEFINITIONS: &[u8] = b"},\"definitions\":{";
 
-/// As [`v2`], with what other servers say of their groups (`aggregation::documents::piece`).
+/// Returns [`v2`] merged with the paths and definitions of aggregated API servers.
 pub fn v2_with(kinds: &Kinds, others: &[Value]) -> Document {
     let own = v2(kinds);
     if others.is_empty() {
@@ -41,18 +41,18 @@ pub fn v2_with(kinds: &Kinds, others: &[Value]) -> Document {
     }
 }
 
-/// As [`v2_protobuf`], with the same.
+/// Returns [`v2_protobuf`] merged with the paths and definitions of aggregated API servers.
 pub fn v2_protobuf_with(kinds: &Kinds, others: &[Value]) -> Arc<[u8]> {
     let own = v2_protobuf(kinds);
     if others.is_empty() {
         return own;
     }
-    // Whoever reads a message twice in the place of one reads both together.
+    // Protobuf decoders merge concatenated messages.
     let others = gnostic::document(&info(), others.iter().map(without_built_in));
     [&own[..], &others].concat().into()
 }
 
-/// Another server's paths, and the types that this program does not describe itself.
+/// Returns an aggregated API server's paths and those of its definitions that are not built in.
 fn without_built_in(other: &Value) -> Value {
     static BUILT_IN: OnceLock<BTreeSet<String>> = OnceLock::new();
     let built_in = BUILT_IN.get_or_init(|| {

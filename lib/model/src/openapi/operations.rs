@@ -1,4 +1,4 @@
-//! Paths and operations of every kind and subresource.
+//! OpenAPI paths and operations for every kind and subresource.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +20,7 @@ const PATCH_TYPES: [&str; 4] = [
     "application/strategic-merge-patch+json",
 ];
 
-/// Query parameters: name, type, description.
+/// A query parameter: name, type and description.
 type Parameter = (&'static str, &'static str, &'static str);
 const DRY_RUN: Parameter = (
     "dryRun",
@@ -111,19 +111,19 @@ const LIST: [Parameter; 10] = [
     ("watch", "boolean", "Watch for changes instead of listing."),
 ];
 
-/// One operation of a path.
+/// One HTTP operation on a path.
 struct Operation<'a> {
     method: &'static str,
     /// Value of `x-kubernetes-action`.
     action: &'static str,
     parameters: &'static [Parameter],
-    /// Definition of the request body.
+    /// Definition name of the request body.
     body: Option<String>,
-    /// Definition of the answer.
+    /// Definition name of the response body.
     response: String,
-    /// Group, version and kind of what it is about.
+    /// Group, version and kind of the object that the operation acts on.
     gvk: (&'a str, &'a str, &'a str),
-    /// Whether a strategic merge patch is offered.
+    /// True if the operation accepts strategic merge patches.
     strategic: bool,
 }
 
@@ -146,7 +146,7 @@ impl<'a> Operation<'a> {
     }
 }
 
-/// Adds the paths of a kind; returns the definitions they name.
+/// Adds the paths of a kind and returns the names of the definitions that they reference.
 pub fn add_paths(
     kind: &Kind,
     spec_version: SpecVersion,
@@ -287,7 +287,8 @@ fn item_operations<'a>(
     operations
 }
 
-/// Unique over all operations, and Kubernetes' own: generated clients name their methods by it.
+/// Returns the `operationId`. It is unique and matches Kubernetes, because generated clients derive method names from
+/// it.
 fn operation_id(kind: &Kind, path: &str, operation: &Operation<'_>) -> String {
     let verb = match operation.action {
         "get" => "read",
@@ -362,7 +363,7 @@ fn render(operation: &Operation<'_>, id: &str, spec_version: SpecVersion) -> Val
     let gvk =
         json!({"group": operation.gvk.0, "version": operation.gvk.1, "kind": operation.gvk.2});
     let is_patch = operation.method == "patch";
-    // Custom resources do not offer strategic merge patches, and kubectl goes by that.
+    // Custom resources do not support strategic merge patch, and kubectl chooses the patch type from this list.
     let patch_types = if operation.strategic {
         &PATCH_TYPES[..]
     } else {

@@ -1,5 +1,5 @@
-//! How the fields of each kind merge: which lists have keys, which values change only as a whole. It is read from the
-//! types of the schema, which server-side apply and strategic merge patch see differently.
+//! Merge semantics of each kind's fields: which lists are keyed and which values are atomic. They are derived from the
+//! schema, and differ between server-side apply and strategic merge patch.
 
 use serde_json::Value;
 
@@ -7,33 +7,33 @@ use crate::kinds::Kind;
 use crate::schema::tree::{self, Container, Field, Merge, tree};
 use crate::schema::{ListType, Schema, Structural};
 
-/// What is known of the fields of a map.
+/// Schema information for the fields of a map.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Fields<'a> {
-    /// Nothing: it merges field by field, lists in it are replaced.
+    /// No schema: maps merge field by field, and lists are replaced.
     Unknown,
-    /// Those of a type of the schema.
+    /// The fields of the built-in type at this index.
     Of(usize),
-    /// They are no fields but entries, such as labels, each of this shape.
+    /// A map with arbitrary keys, such as labels, whose values all have this shape.
     Entries(tree::Shape),
-    /// Those that a definition's schema names.
+    /// The properties of a CRD schema.
     Custom(&'a Structural),
 }
 
-/// How server-side apply sees a value.
+/// The merge semantics of a value under server-side apply.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Shape<'a> {
     /// A map that merges field by field.
     Map(Fields<'a>),
-    /// Owned as a whole.
+    /// An atomic value, owned and replaced as a whole.
     Atomic,
-    /// A list whose items are told apart by keys.
+    /// An associative list, whose items are identified by keys.
     Items(List<'a>),
-    /// A list of primitives without order or repetition.
+    /// A set: an unordered list of unique scalars.
     Set,
 }
 
-/// A list whose items are told apart by keys.
+/// The schema of an associative list (`x-kubernetes-list-type: map`).
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum List<'a> {
     Of(&'static Field),
@@ -48,7 +48,7 @@ impl<'a> List<'a> {
         }
     }
 
-    /// What a key is where an item leaves it out.
+    /// Returns the default value of a list key, for items that omit it.
     pub fn default_key(self, name: &str) -> Option<Value> {
         match self {
             List::Of(_) => default_key(name).map(Value::from),
@@ -56,7 +56,7 @@ impl<'a> List<'a> {
         }
     }
 
-    /// The shape of its items.
+    /// Returns the shape of the list's items.
     pub fn item(self) -> Option<Shape<'a>> {
         match self {
             List::Of(field) => single(field.shape),
@@ -65,18 +65,18 @@ impl<'a> List<'a> {
     }
 }
 
-/// How a strategic patch merges a list.
+/// How a strategic merge patch merges a list.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Patch {
-    /// It is replaced.
+    /// The list is replaced.
     Replace,
-    /// By the field that tells items apart, which have these fields.
+    /// Items are merged by this merge key, and have these fields.
     ByKey(&'static str, Fields<'static>),
-    /// A list of primitives: what is missing is added.
+    /// A list of scalars, to which missing values are added.
     Add,
 }
 
-/// The fields of a whole object of this kind.
+/// Returns the top-level fields of a kind.
 pub(crate) fn root(kind: &Kind) -> Fields<'_> {
     match kind.schema() {
         Schema::Type(index) => Fields::Of(index),
@@ -92,12 +92,12 @@ fn find(fields: Fields<'_>, name: &str) -> Option<&'static Field> {
     }
 }
 
-/// Whether a strategic patch takes the place of this field, however much of it there is.
+/// Returns true if the field has the `replace` patch strategy.
 pub(crate) fn is_replaced(fields: Fields<'_>, name: &str) -> bool {
     find(fields, name).is_some_and(|field| field.patch_strategy == "replace")
 }
 
-/// A single value, as apply sees it.
+/// Returns the server-side apply shape of a single value of a built-in type.
 fn single(shape: tree::Shape) -> Option<Shape<'static>> {
     match shape {
         tree::Shape::Struct(index) if tree().types[index].atomic => Some(Shape::Atomic),
@@ -106,7 +106,7 @@ fn single(shape: tree::Shape) -> Option<Shape<'static>> {
     }
 }
 
-/// The same for a value of a custom resource.
+/// Returns the server-side apply shape of a value in a custom resource.
 fn custom(schema: &Structural) -> Option<Shape<'_>> {
     if schema.atomic {
         return Some(Shape::Atomic);
@@ -119,13 +119,13 @@ fn custom(schema: &Structural) -> Option<Shape<'_>> {
     }
 }
 
-/// The metadata of a custom resource is of the same type as everybody's.
+/// Returns the shape of `ObjectMeta`, which custom resources share with built-in kinds.
 fn metadata() -> Option<Shape<'static>> {
     let index = tree().index("io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta")?;
     Some(Shape::Map(Fields::Of(index)))
 }
 
-/// The shape of one field, where it has one of its own.
+/// Returns the server-side apply shape of a field, or `None` if it has no specific shape.
 pub(crate) fn field<'a>(fields: Fields<'a>, name: &str) -> Option<Shape<'a>> {
     match fields {
         Fields::Entries(shape) => return single(shape),
@@ -149,11 +149,11 @@ pub(crate) fn field<'a>(fields: Fields<'a>, name: &str) -> Option<Shape<'a>> {
 }
 
 fn default_key(name: &str) -> Option<&'static str> {
-    // The only key that has a default in any list of Kubernetes.
+    // `protocol` is the only list key with a default in the Kubernetes API.
     (name == "protocol").then_some("TCP")
 }
 
-/// The fields of a value, or of the items of a list, as a strategic patch sees them: it merges into everything.
+/// Returns the fields of a value or of a list's items for strategic merge patch, which also merges into atomic structs.
 pub(crate) fn patched_fields(fields: Fields<'_>, name: &str) -> Fields<'static> {
     let of = |shape| match shape {
         tree::Shape::Struct(index) => Fields::Of(index),
@@ -167,7 +167,7 @@ pub(crate) fn patched_fields(fields: Fields<'_>, name: &str) -> Fields<'static> 
     }
 }
 
-/// How a strategic patch merges a list.
+/// Returns how a strategic merge patch merges a list field.
 pub(crate) fn patched_list(fields: Fields<'_>, name: &str) -> Patch {
     match find(fields, name) {
         Some(field) if field.patch_strategy.split(',').any(|word| word == "merge") => {
@@ -193,17 +193,17 @@ mod tests {
 
     #[test]
     fn apply_and_strategic_merge_use_different_semantics() {
-        // Apply owns the whole list, a patch merges it by key.
+        // Server-side apply treats the list as atomic; strategic merge patch merges it by key.
         assert!(field(at(&["status"]), "hostIPs").is_none());
         assert!(matches!(
             patched_list(at(&["status"]), "hostIPs"),
             Patch::ByKey("ip", _)
         ));
-        // And the other way round.
+        // Here server-side apply merges by key, and strategic merge patch replaces the list.
         let resources = at(&["spec", "containers", "resources"]);
         assert!(matches!(field(resources, "claims"), Some(Shape::Items(_))));
         assert!(matches!(patched_list(resources, "claims"), Patch::Replace));
-        // Apply owns the selector as a whole, a patch merges it.
+        // Server-side apply treats the selector as atomic; strategic merge patch merges it.
         let spread = at(&["spec", "topologySpreadConstraints"]);
         assert!(matches!(
             field(spread, "labelSelector"),

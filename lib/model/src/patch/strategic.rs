@@ -17,8 +17,8 @@ const RETAIN_KEYS: &str = "$retainKeys";
 const DELETE_FROM: &str = "$deleteFromPrimitiveList/";
 const ELEMENT_ORDER: &str = "$setElementOrder/";
 
-/// Most bytes of keys that a patch may read from existing lists: three passes over the largest object, with room to
-/// spare. Only a patch that repeats a merge key reads a list more often.
+/// Maximum bytes of keys that a patch may read from existing lists. This comfortably allows three passes over the
+/// largest object; only a patch that repeats a merge key reads a list more often.
 const MAX_INDEXED_BYTES: usize = 6 * 1024 * 1024;
 
 /// Counts the bytes of keys read from existing lists.
@@ -72,7 +72,7 @@ pub(super) fn merge_map(
         if let Some(list) = name.strip_prefix(DELETE_FROM) {
             delete_primitives(&mut original, list, value, indexed)?;
         } else if let Some(list) = name.strip_prefix(ELEMENT_ORDER) {
-            // The lists themselves were, or will be, merged under their own names; order last.
+            // Only validate here. The list is merged under its own name, and ordering is applied last.
             check_order(patch, list, value, fields)?;
         } else if name != DIRECTIVE && name != RETAIN_KEYS {
             merge_field(&mut original, name, value, fields, indexed)?;
@@ -119,7 +119,7 @@ fn merge_field(
     Ok(())
 }
 
-/// The field that tells the items of a list apart: `None` for primitives.
+/// Returns the merge key of a list, or `None` for a list of scalars.
 fn merge_key(fields: Fields<'_>, list: &str) -> Option<&'static str> {
     match shape::patched_list(fields, list) {
         Patch::ByKey(key, _) => Some(key),
@@ -173,7 +173,7 @@ fn merge_items(
             None => additions.push(item),
             Some(Value::String(directive)) if directive == "merge" => additions.push(item),
             Some(Value::String(directive)) if directive == "replace" => {
-                // The other items of the patch become the whole list, also those that share a key.
+                // The patch's other items replace the whole list, even if some share a key.
                 replaces_list = true;
                 if item.len() > 1 {
                     additions.push(item);
@@ -224,7 +224,7 @@ fn key_of<'a>(item: &'a Map<String, Value>, key: &str) -> Result<&'a Value, Stat
     })
 }
 
-/// Drops what a `$retainKeys` list does not name.
+/// Removes the fields that `$retainKeys` does not list.
 fn retain_keys(
     original: &mut Map<String, Value>,
     patch: &Map<String, Value>,
@@ -271,7 +271,7 @@ fn identity(item: &Value, key: Option<&str>) -> String {
     key.map_or(item, |key| &item[key]).to_string()
 }
 
-/// An order must be a list that names every item that the patch sets.
+/// Checks that `$setElementOrder` is a list that includes every item that the patch sets.
 fn check_order(
     patch: &Map<String, Value>,
     list: &str,
@@ -292,11 +292,11 @@ fn check_order(
     Ok(())
 }
 
-/// In which order a merged list is to be.
+/// The target order of a merged list.
 struct Order<'a> {
     list: &'a str,
     key: Option<&'static str>,
-    /// What the patch names, by a directive or else by its own items.
+    /// The order from `$setElementOrder`, or else the order of the patch's own items.
     desired: &'a [Value],
     /// The positions of the items before the patch, by identity.
     before: BTreeMap<String, usize>,
@@ -333,7 +333,8 @@ fn orders<'a>(
 }
 
 impl Order<'_> {
-    /// An item that the patch does not name stays before the named ones that it stood before. New items come as early as they can.
+    /// Sorts the merged items. An item that the patch does not mention stays ahead of the mentioned items that it
+    /// preceded. New items are placed as early as possible.
     fn arrange(&self, items: Vec<Value>) -> Vec<Value> {
         let mut arranged = Vec::with_capacity(items.len());
         let (mut named, mut others) = (Vec::new(), Vec::new());
@@ -363,7 +364,7 @@ fn unknown_directive(directive: &Value) -> Status {
     Status::bad_request(format!("unknown patch type found: {directive}"))
 }
 
-/// A value of the patch as it is stored where nothing was: without directives and nulls.
+/// Returns a patch value without directives and nulls, for insertion where no value existed.
 fn strip_directives(value: &Value) -> Value {
     match value {
         Value::Object(map) => Value::Object(strip_map_directives(map)),
@@ -371,7 +372,7 @@ fn strip_directives(value: &Value) -> Value {
             items
                 .iter()
                 .filter(|item| {
-                    // An item that only deletes, or only marks the list, is no item.
+                    // Drop items that are only a `delete` directive or a `replace` marker.
                     match item.get(DIRECTIVE).and_then(Value::as_str) {
                         Some("delete") => false,
                         Some("replace") => item.as_object().is_some_and(|map| map.len() > 1),

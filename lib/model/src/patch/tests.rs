@@ -1,4 +1,4 @@
-//! Cases from Kubernetes' documentation of its patches.
+//! Patch tests, based on examples in the Kubernetes documentation.
 
 use serde_json::{Value, json};
 
@@ -162,7 +162,7 @@ fn directives_delete_and_replace() {
     );
 }
 
-/// A node's addresses are merged by their type, of which it may have two with IPv6.
+/// Node addresses are merged by type, but a dual-stack node has two addresses of the same type.
 #[test]
 fn replaced_list_may_have_duplicate_keys() {
     let address = |kind: &str, address: &str| json!({"type": kind, "address": address});
@@ -211,7 +211,7 @@ fn set_element_order_reorders_items() {
         "$setElementOrder/containers": [{"name": "b"}, {"name": "a"}],
         "containers": [{"name": "b", "image": "2"}],
     });
-    // "side" came by another hand: it stays before "b", where the server had it.
+    // `side` was added by another client, so it stays before `b`, as on the server.
     assert_eq!(
         pod_spec(spec.clone(), patch),
         json!({"containers": [{"name": "side"}, {"name": "b", "image": "2"}, {"name": "a"}]})

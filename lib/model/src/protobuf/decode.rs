@@ -1,4 +1,4 @@
-//! Messages to JSON objects.
+//! Decodes protobuf messages into JSON objects.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -30,7 +30,7 @@ pub fn list(index: usize, bytes: &[u8]) -> Result<Map<String, Value>, String> {
     Ok(list)
 }
 
-/// Decodes a message of the type at `index`; fields the table does not know are skipped, as protobuf wants it.
+/// Decodes a message of the type at `index`. Unknown fields are skipped, as protobuf requires.
 pub fn message(index: usize, bytes: &[u8], depth: usize) -> Result<Map<String, Value>, String> {
     let mut map = Map::new();
     message_into(index, bytes, depth, &mut map)?;
@@ -76,7 +76,7 @@ fn decode_field(
     match field.container {
         Container::One => {
             let value = single(field.shape, raw, depth).map_err(with_field_name)?;
-            // Protobuf has every field that is no pointer in Go, also those that its JSON leaves out.
+            // The protobuf encoding includes every non-pointer Go field, even zero values that JSON omits.
             let omitted =
                 value.is_null() || empty == Zero::Omitted && zeros::is_zero(field, &value);
             if !omitted {
@@ -90,7 +90,7 @@ fn decode_field(
             let Value::Array(list) = list else {
                 return Err(with_field_name("protobuf: duplicate field".to_owned()));
             };
-            // Numbers may come packed.
+            // Repeated numeric fields may be packed.
             if let (Raw::Bytes(mut bytes), Shape::Int32 | Shape::Int64 | Shape::Bool) =
                 (raw, field.shape)
             {
@@ -140,9 +140,9 @@ fn zero(shape: Shape) -> Value {
     }
 }
 
-/// As Go writes it in JSON: without a fraction if it has none.
+/// Converts a double as Go's JSON encoder does: integral values have no fractional part.
 fn double(given: f64) -> Value {
-    /// From here on not every integer has a double.
+    /// 2^53: above this, a double cannot represent every integer.
     const EXACT: f64 = 9_007_199_254_740_992.0;
     if given.fract() == 0.0 && given.abs() < EXACT {
         return (given as i64).into();
@@ -192,7 +192,7 @@ fn single(shape: Shape, raw: Raw<'_>, depth: usize) -> Result<Value, String> {
     })
 }
 
-/// A message with either the struct or what stands in its place.
+/// Decodes a union message, which holds either the struct or its alternative.
 fn decode_union(
     index: usize,
     alternative: Alternative,
@@ -220,7 +220,7 @@ fn decode_union(
     })
 }
 
-/// The text in field 1.
+/// Returns the string in field 1.
 fn first_string(bytes: &[u8]) -> Result<String, String> {
     let mut text = String::new();
     for field in wire::fields(bytes) {
@@ -248,7 +248,7 @@ fn int_or_string(bytes: &[u8]) -> Result<Value, String> {
     })
 }
 
-/// An empty message is the zero time, which JSON shows as null.
+/// Decodes a timestamp. An empty message is the zero time, which is null in JSON.
 fn time(bytes: &[u8], shape: Shape) -> Result<Value, String> {
     if bytes.is_empty() {
         return Ok(Value::Null);

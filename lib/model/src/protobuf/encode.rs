@@ -1,4 +1,4 @@
-//! JSON objects to messages.
+//! Encodes JSON objects as protobuf messages.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -28,7 +28,7 @@ pub fn list(index: usize, map: &Map<String, Value>) -> Result<Vec<u8>, String> {
     Ok(out)
 }
 
-/// Encodes the fields of the type at `index` that the map holds; others are left out, as an unknown field in JSON is.
+/// Encodes the map as the type at `index`. Unknown fields are dropped, as they are in JSON.
 pub fn message(index: usize, map: &Map<String, Value>) -> Result<Vec<u8>, String> {
     let mut out = Vec::new();
     for field in &tree().types[index].fields {

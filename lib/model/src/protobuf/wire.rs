@@ -1,12 +1,12 @@
 //! Protobuf's wire format: tags, varints, length-delimited fields.
 
-/// The value of one field as it stands on the wire.
+/// The undecoded wire value of one field.
 #[derive(Debug, Clone, Copy)]
 pub enum Raw<'a> {
     Varint(u64),
     Fixed64(u64),
     Bytes(&'a [u8]),
-    /// No type of ours has one; it is only skipped.
+    /// No API type has a fixed32 field, so these are only skipped.
     Fixed32,
 }
 
@@ -120,7 +120,7 @@ impl<'a> Fields<'a> {
     }
 }
 
-/// A varint at the start of the bytes, and its length.
+/// Decodes the varint at the start of `bytes`, and returns its value and length.
 pub fn varint(bytes: &[u8]) -> Result<(u64, usize), String> {
     let mut value = 0u64;
     for (index, byte) in bytes.iter().take(10).enumerate() {

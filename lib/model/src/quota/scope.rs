@@ -1,4 +1,4 @@
-//! Which pods a quota is for.
+//! ResourceQuota scopes, which select the pods that a quota applies to.
 
 use k8s_openapi::api::core::v1::{
     Container, Pod, PodAffinityTerm, PodSpec, ResourceQuotaSpec,
@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{
 
 use super::read;
 
-/// Those that are there or not; `PriorityClass` also has values.
+/// The supported scopes. Only `PriorityClass` takes values; the others match or do not.
 pub(crate) const SCOPES: [&str; 6] = [
     "BestEffort",
     "CrossNamespacePodAffinity",
@@ -65,7 +65,7 @@ fn in_scope(pod: &PodSpec, scope: &str, operator: &str, values: &[String]) -> bo
     }
 }
 
-/// Nobody asked for anything: the first that has to go where memory runs out.
+/// Returns true if the pod's QoS class is BestEffort: it has no CPU or memory requests or limits.
 fn is_best_effort(pod: &PodSpec) -> bool {
     let has_resources = |resources: Option<&k8s_openapi::api::core::v1::ResourceRequirements>| {
         resources.is_some_and(|it| {
@@ -86,7 +86,7 @@ fn is_best_effort(pod: &PodSpec) -> bool {
         && !pod.init_containers.iter().flatten().any(container)
 }
 
-/// Its place depends on pods of other namespaces.
+/// Returns true if the pod has affinity or anti-affinity terms that refer to other namespaces.
 fn has_cross_namespace_affinity(pod: &PodSpec) -> bool {
     let is_cross_namespace = |term: &PodAffinityTerm| {
         term.namespaces.as_ref().is_some_and(|it| !it.is_empty())

@@ -1,3 +1,5 @@
+//! Tests for quota usage calculation.
+
 use serde_json::json;
 
 use super::*;
@@ -33,7 +35,7 @@ fn pod_usage_is_its_peak_requirement() {
         ("requests.cpu", "1"),
     ];
     assert_eq!(used(kinds::POD, pod.clone()), expected(&wanted));
-    // Its object is still there when it has ended.
+    // A terminated pod still counts as an object.
     let mut ended = pod.clone();
     ended["status"] = json!({"phase": "Succeeded"});
     assert_eq!(used(kinds::POD, ended), expected(&wanted[..1]));

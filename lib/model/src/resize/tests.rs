@@ -1,3 +1,5 @@
+//! Tests for in-place pod resize.
+
 use serde_json::json;
 
 use super::*;
@@ -24,7 +26,7 @@ fn pod() -> Value {
     pod
 }
 
-/// What comes of a wish: the pod as it would be stored, and what is wrong with it.
+/// Applies a resize request, and returns the pod as it would be stored with the validation errors.
 fn resized(change: impl FnOnce(&mut Value)) -> (Value, Vec<String>) {
     let old = pod();
     let mut new = old.clone();

@@ -1,4 +1,4 @@
-//! What a profile tells single plugins: `pluginConfig`.
+//! Plugin arguments of a scheduling profile (`pluginConfig`).
 
 use k8s_openapi::api::core::v1::{Pod, PodSpec};
 use serde_json::{Value, json};
@@ -22,7 +22,7 @@ const CONFIGURABLE: [&str; 8] = [
     "VolumeBinding",
 ];
 
-/// Scores in a shape go up to this, those of nodes to a hundred.
+/// Maximum score in a `requestedToCapacityRatio` shape. It is scaled to the node score range of 0 to 100.
 const MAX_SHAPE_SCORE: i64 = 10;
 const MAX_SCORE: i64 = 100;
 
@@ -56,7 +56,7 @@ pub(super) fn read(
     }
 }
 
-/// The arguments, if they are of the plugin's own type.
+/// Checks the arguments against the plugin's `<Plugin>Args` type and returns them.
 fn checked_args(plugin: &str, args: &Value) -> Result<Value, String> {
     let mut args = match args {
         Value::Null => json!({}),
@@ -110,7 +110,7 @@ fn apply(
     }
 }
 
-/// What belongs to a pod's specification, as Kubernetes' own type.
+/// Decodes a partial pod spec into a `PodSpec`.
 fn to_pod_spec(mut spec: Value) -> PodSpec {
     spec["containers"] = json!([]);
     let pod = Pod::read(json!({"metadata": {}, "spec": spec}));
@@ -159,7 +159,7 @@ fn fit(scheduler: &mut Scheduler, args: &Value, path: &str, errors: &mut Errors)
     }
 }
 
-/// Resources with their weights, of which none is above `most`.
+/// Parses a list of resources and their weights, which must not exceed `max`.
 fn resources(list: &Value, path: &str, max: i64, errors: &mut Errors) -> Vec<(Resource, i64)> {
     let mut resources = Vec::new();
     for (index, resource) in items(list).iter().enumerate() {

@@ -1,4 +1,4 @@
-//! Kubernetes' plugins: which of them this scheduler has, and which of those a profile has on.
+//! The supported kube-scheduler plugins, and which of them a profile enables.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,19 +10,19 @@ use crate::validate::{items, not_negative, text};
 
 pub(super) const PREEMPTION: &str = "DefaultPreemption";
 
-/// What a plugin does here.
+/// The extension points that a plugin implements.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Role {
     Filters,
-    /// With its weight where a profile gives none.
+    /// A score plugin, with its default weight.
     Scores(i64),
     FiltersAndScores(i64),
     Preempts,
-    /// Without it no pod would be bound, or none rightly.
+    /// A plugin that cannot be disabled, because pods could not be bound correctly without it.
     Required,
 }
 
-/// Those that are here.
+/// The supported plugins.
 const SUPPORTED: [(&str, Role); 19] = [
     ("Coscheduling", Role::Required),
     ("DefaultBinder", Role::Required),
@@ -45,10 +45,10 @@ const SUPPORTED: [(&str, Role); 19] = [
     ("VolumeRestrictions", Role::Filters),
 ];
 
-/// Further ones that Kubernetes has: they can be switched off, as they are.
+/// Upstream plugins that are not implemented. A profile may disable them, which has no effect.
 const UNIMPLEMENTED: [&str; 3] = ["NodeDeclaredFeatures", "NodeVolumeLimits", "VolumeZone"];
 
-/// The points where a plugin can be told to do without its part; what it does before and after follows from that.
+/// The extension points at which a plugin can be disabled. Its other extension points follow from these.
 const FILTER: &str = "filter";
 const POST_FILTER: &str = "postFilter";
 const SCORE: &str = "score";
@@ -72,12 +72,12 @@ fn role(name: &str) -> Option<Role> {
     found.map(|(_, role)| *role)
 }
 
-/// What a profile has on.
+/// The plugin settings of a profile.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Plugins {
-    /// Those whose filter, or whose preemption, is switched off.
+    /// Plugins whose filter or preemption is disabled.
     disabled: BTreeSet<&'static str>,
-    /// Of those that score.
+    /// The weights of the score plugins.
     weights: BTreeMap<&'static str, i64>,
 }
 
@@ -126,7 +126,8 @@ impl Plugins {
     }
 }
 
-/// That of a plugin at a point, 0 if it is off there: what is said of the point goes before what is said of all points.
+/// Returns a plugin's weight at an extension point, or 0 if it is disabled there. Settings for the specific point take
+/// precedence over `multiPoint`.
 fn weight(plugins: &Value, point: &str, name: &str, default: i64) -> i64 {
     for point in [point, MULTI_POINT] {
         let set = &plugins[point];

@@ -1,3 +1,5 @@
+//! Tests for parsing KubeSchedulerConfiguration.
+
 use serde_json::json;
 
 use super::*;
@@ -9,7 +11,7 @@ fn read(file: &str) -> (Schedulers, Diagnostics) {
     }))
 }
 
-/// A file with this after its head.
+/// Parses a configuration that consists of the type header followed by `rest`.
 fn with(rest: &str) -> (Schedulers, Diagnostics) {
     read(&format!("apiVersion: {API_VERSION}\nkind: {KIND}\n{rest}"))
 }
@@ -76,7 +78,7 @@ profiles:
     assert!(!only.filters_by("NodeAffinity") && !only.preempts());
     assert_eq!(only.weight("TaintToleration"), 0);
     assert_eq!(only.weight("NodeAffinity"), 4);
-    // Pods would get nodes where their volumes are not.
+    // VolumeBinding stays enabled; otherwise pods could land on nodes that cannot reach their volumes.
     assert!(only.filters_by("VolumeBinding"));
 }
 

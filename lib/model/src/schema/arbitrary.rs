@@ -1,4 +1,4 @@
-//! Objects of every kind, drawn from a seed: what holds for whatever a client may send.
+//! Property tests on pseudo-random objects of every kind, generated from a seed.
 
 use serde_json::{Map, Value, json};
 
@@ -8,7 +8,7 @@ use crate::kinds::{Kind, Kinds};
 use crate::{patch, protobuf};
 
 const SEEDS: u64 = 12;
-/// Fields of one object. Schemas of definitions are made of themselves, without an end.
+/// Maximum number of fields per object. CRD schemas are recursive, so generation would not otherwise terminate.
 const MAX_FIELDS: u32 = 300;
 
 struct Generator {
@@ -17,7 +17,7 @@ struct Generator {
 }
 
 impl Generator {
-    /// SplitMix64.
+    /// Returns a pseudo-random number below `end`, using SplitMix64.
     fn below(&mut self, end: u64) -> u64 {
         self.state = self.state.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mixed = (self.state ^ (self.state >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -29,7 +29,7 @@ impl Generator {
         format!("t{}", self.below(1000))
     }
 
-    /// A value that says something: what is empty is as good as absent in protobuf.
+    /// Generates a non-zero value, because protobuf does not distinguish empty from absent.
     fn value(&mut self, shape: Shape) -> Value {
         match shape {
             Shape::String => self.text().into(),
@@ -66,7 +66,7 @@ impl Generator {
                 map.extend(self.message(inner));
                 continue;
             }
-            // What is newer than Kubernetes' last protobuf has no number there.
+            // Fields newer than the upstream protobuf definitions have no field number.
             if field.number == 0 || self.left == 0 || self.below(3) == 0 {
                 continue;
             }
@@ -104,7 +104,7 @@ fn object(kind: &Kind, seed: u64) -> Value {
     object
 }
 
-/// The merge patch that makes one object of another.
+/// Returns the JSON merge patch that turns `from` into `to`.
 fn difference(from: &Value, to: &Value) -> Value {
     let (Value::Object(old), Value::Object(new)) = (from, to) else {
         return to.clone();
@@ -147,7 +147,7 @@ fn objects_pass_the_schema_check_and_round_trip_through_protobuf() {
 #[test]
 fn merge_patch_of_a_diff_yields_the_target() {
     each(|kind, seed| {
-        // Nulls inside say in a merge patch that something goes.
+        // Remove nulls, because a merge patch treats them as deletions.
         let [from, to] = [seed, seed + SEEDS].map(|seed| without_nulls(object(kind, seed)));
         let patched = patch::merge(&from, &difference(&from, &to));
         assert_eq!(patched, Ok(to), "{kind:?}, seed {seed}");

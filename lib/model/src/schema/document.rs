@@ -1,4 +1,4 @@
-//! Reading JSON and YAML bytes, noticing keys that are given twice.
+//! JSON and YAML parsing with detection of duplicate keys.
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
@@ -11,10 +11,10 @@ use trireme_yaml::Checked;
 use crate::complexity::MAX_DEPTH;
 use crate::status::{Status, abbreviated};
 
-/// Most duplicate keys that are reported, as in Kubernetes: each report holds a copy of its path.
+/// Maximum number of duplicate keys that are reported, as in Kubernetes. Each report holds a copy of its path.
 const MAX_DUPLICATES: usize = 100;
 
-/// The text in any of the encodings that editors save: UTF-8, or UTF-16 with its byte-order mark.
+/// Decodes UTF-8, or UTF-16 with a byte order mark, as text editors may save it.
 fn decoded(bytes: &[u8]) -> Result<Cow<'_, str>, Status> {
     let units = |pair: fn([u8; 2]) -> u16| {
         let units: Vec<u16> = bytes[2..]
@@ -35,8 +35,8 @@ fn decoded(bytes: &[u8]) -> Result<Cow<'_, str>, Status> {
     }
 }
 
-/// Parses JSON. Of a repeated key the last value counts; each repetition is also reported, as
-/// `duplicate field "spec.replicas"`, for strict validation.
+/// Parses JSON. For a duplicate key the last value wins, and the duplicate is returned as `duplicate field
+/// "spec.replicas"` for strict validation.
 pub fn parse_json(bytes: &[u8]) -> Result<(Value, Vec<String>), Status> {
     let mut path = String::new();
     let mut duplicates = Vec::new();
@@ -60,7 +60,7 @@ pub fn parse_json(bytes: &[u8]) -> Result<(Value, Vec<String>), Status> {
     }
 }
 
-/// Parses one YAML document; otherwise as [`parse_json`].
+/// Parses one YAML document. Duplicate keys are handled as in [`parse_json`].
 pub fn parse_yaml(bytes: &[u8]) -> Result<(Value, Vec<String>), Status> {
     let mut path = String::new();
     let mut duplicates = Vec::new();
@@ -86,7 +86,8 @@ pub fn parse_yaml(bytes: &[u8]) -> Result<(Value, Vec<String>), Status> {
     }
 }
 
-/// Where a key is repeated first, in the words of Go's reader of YAML. Ours tells lines only of errors.
+/// Describes the first duplicate key as Go's YAML parser does. Parses the input again, because our parser reports line
+/// numbers only for errors.
 fn first_duplicate(text: &Checked<'_>) -> Option<String> {
     let node = Node {
         path: &mut String::new(),
@@ -99,8 +100,9 @@ fn first_duplicate(text: &Checked<'_>) -> Option<String> {
     Some(format!("line {}: {detail}", error.location()?.line()))
 }
 
-/// Parses a file of YAML documents; those without content are passed over. Each is as by [`parse_yaml`], with its number from
-/// 1 on; nothing follows one that cannot be read. If the file exceeds a limit, that error is the only entry.
+/// Parses a multi-document YAML file, skipping empty documents. Each entry has the 1-based document number and the
+/// result as from [`parse_yaml`]. Parsing stops at the first invalid document. If the file exceeds a limit, that error
+/// is the only entry.
 pub fn parse_documents(bytes: &[u8]) -> Vec<(usize, Result<(Value, Vec<String>), Status>)> {
     let text = match decoded(bytes) {
         Ok(text) => text,
@@ -138,11 +140,11 @@ fn parse_error(what: &str, error: &dyn std::fmt::Display) -> Status {
     ))
 }
 
-/// Builds one value, keeping the path to it for reports.
+/// Deserializes one value, tracking its path for duplicate key reports.
 struct Node<'a> {
     path: &'a mut String,
     duplicates: &'a mut Vec<String>,
-    /// The first repeated key is an error.
+    /// If true, the first duplicate key is an error.
     fail_on_duplicate: bool,
 }
 
@@ -229,7 +231,8 @@ impl<'de> Visitor<'de> for Node<'_> {
     }
 }
 
-/// A map key; YAML also has numbers and booleans, which count as their text. It must be none of those in the map.
+/// Deserializes a map key. YAML numbers and booleans are converted to strings. If a map is given, a key that it already
+/// contains is an error.
 struct Key<'a>(Option<&'a Map<String, Value>>);
 
 impl<'de> DeserializeSeed<'de> for Key<'_> {

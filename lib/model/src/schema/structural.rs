@@ -1,7 +1,7 @@
-//! Structural schemas: the form of custom resources, as their definition gives it in OpenAPI v3 without references.
+//! Structural schemas: the reference-free OpenAPI v3 schemas that CRDs define for custom resources.
 //!
-//! A schema is read here without doubt: what a definition may say is judged when it is written. One pass each removes
-//! unknown fields, drops nulls, fills defaults in and finds faults, in the words of Kubernetes' own validation.
+//! Schemas are not validated here; that happens when the CRD is written. Separate passes prune unknown fields, drop
+//! nulls, apply defaults and validate, with the same messages as Kubernetes.
 
 mod check;
 mod constraints;
@@ -20,13 +20,13 @@ pub(crate) use rules::{Rule, field_path};
 
 use crate::complexity::encoded_bytes;
 
-/// Most bytes that defaults may add to an object: twice the largest that is stored. A default is copied into every item
-/// of a list.
+/// Maximum bytes that defaulting may add to an object: twice the largest storable object. The limit is needed because a
+/// default is copied into every item of a list.
 const MAX_DEFAULTED_BYTES: usize = 3 * 1024 * 1024;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SchemaType {
-    /// Nothing is said of the type.
+    /// The schema specifies no type.
     Any,
     Object,
     Array,
@@ -75,20 +75,20 @@ pub(crate) enum ListType {
     Map,
 }
 
-/// One value of a schema.
+/// One node of a structural schema.
 #[derive(Debug)]
 pub struct Structural {
     pub(crate) schema_type: SchemaType,
     pub(crate) properties: BTreeMap<String, Structural>,
-    /// The values of a map with free keys.
+    /// The schema of `additionalProperties`.
     pub(crate) additional: Option<Box<Structural>>,
     pub(crate) items: Option<Box<Structural>>,
     pub(crate) list_type: ListType,
-    /// What tells the items of a list of type map apart, in order.
+    /// The sorted `x-kubernetes-list-map-keys`, which identify the items of an associative list.
     pub(crate) keys: Vec<String>,
-    /// A map that has one owner.
+    /// True for `x-kubernetes-map-type: atomic`: the map has a single field manager.
     pub(crate) atomic: bool,
-    /// A whole object of Kubernetes, with its own type and metadata: the custom resource, or one within it.
+    /// True for a Kubernetes object with its own type and metadata: the custom resource itself or an embedded resource.
     pub(crate) is_resource: bool,
     pub(crate) preserves_unknown: bool,
     pub(crate) nullable: bool,
@@ -126,7 +126,7 @@ impl Structural {
         }
     }
 
-    /// Reads the schema of one value. What is no schema says nothing.
+    /// Parses the schema of one value. Anything that is not an object yields an empty schema.
     pub(crate) fn part(schema: &Value) -> Structural {
         let empty = Map::new();
         let map = schema.as_object().unwrap_or(&empty);
@@ -142,7 +142,7 @@ impl Structural {
             additional = Some(Box::new(any));
         }
         let mut keys = strings(map, "x-kubernetes-list-map-keys");
-        // Apply writes the keys of an item in order.
+        // Server-side apply writes an item's keys in sorted order.
         keys.sort();
         Structural {
             schema_type: SchemaType::read(map),
@@ -179,13 +179,13 @@ impl Structural {
         }
     }
 
-    /// The schema of a field.
+    /// Returns the schema of a field.
     pub(crate) fn child(&self, name: &str) -> Option<&Structural> {
         self.properties.get(name).or(self.additional.as_deref())
     }
 
-    /// Removes what the schema does not know, and says where it was. The type and metadata of an object stay. Numbers get
-    /// the form that they are kept in.
+    /// Prunes fields that are not in the schema and returns their paths. An object's `apiVersion`, `kind` and
+    /// `metadata` are kept. Also normalizes numbers.
     pub fn prune(&self, object: &mut Value) -> Vec<String> {
         let mut unknown = Vec::new();
         self.prune_at(object, "", &mut unknown);
@@ -207,7 +207,7 @@ impl Structural {
                 });
                 for (name, value) in map {
                     if self.is_resource && name == "metadata" {
-                        // The outermost object's is checked as that of every kind.
+                        // The root object's metadata is checked separately, as for built-in kinds.
                         if !path.is_empty() {
                             prune_metadata(value, &join(path, name), unknown);
                         }
@@ -229,7 +229,7 @@ impl Structural {
         }
     }
 
-    /// Drops nulls that mean nothing: a field without a value, which has no default either.
+    /// Removes null fields that are not nullable and have no default.
     pub fn drop_nulls(&self, value: &mut Value) {
         match value {
             Value::Object(map) => {
@@ -255,8 +255,8 @@ impl Structural {
         }
     }
 
-    /// Fills defaults in where a field is missing, and where a null is not allowed. Stops after
-    /// [`MAX_DEFAULTED_BYTES`], when the object is too large to be stored.
+    /// Applies defaults to missing fields and to nulls in non-nullable fields. Stops after [`MAX_DEFAULTED_BYTES`],
+    /// when the object is too large to be stored.
     pub fn apply_defaults(&self, value: &mut Value) {
         self.apply_defaults_bounded(value, &mut 0);
     }
@@ -306,7 +306,8 @@ impl Structural {
     }
 }
 
-/// Writes `2.0` as `2`, as Kubernetes does: a client in Go could read no list that has the former in the place of an integer.
+/// Rewrites `2.0` as `2`, as Kubernetes does. A Go client would fail to decode a whole list if an integer field
+/// contained `2.0`.
 fn normalize_numbers(mut value: Value) -> Value {
     match &mut value {
         Value::Number(number) if number.is_f64() => {
@@ -326,7 +327,7 @@ fn normalize_numbers(mut value: Value) -> Value {
     value
 }
 
-/// The metadata of an object within another has the fields that all metadata have, whatever the schema says.
+/// Prunes the metadata of an embedded resource to the `ObjectMeta` fields, regardless of the schema.
 fn prune_metadata(metadata: &mut Value, path: &str, unknown: &mut Vec<String>) {
     const FIELDS: [&str; 15] = [
         "annotations",
@@ -357,7 +358,7 @@ fn prune_metadata(metadata: &mut Value, path: &str, unknown: &mut Vec<String>) {
     });
 }
 
-/// Fields that every object of Kubernetes has, whatever its schema says.
+/// Returns true for the fields that every Kubernetes object has, regardless of its schema.
 fn is_common(name: &str) -> bool {
     matches!(name, "apiVersion" | "kind" | "metadata")
 }

@@ -1,5 +1,5 @@
-//! One pass over an object beside its type: refuses wrong types in the words of Go's JSON decoder, prunes and
-//! reports unknown fields, and writes values in their canonical form.
+//! Checks an object against its built-in type in one pass: rejects wrong types with the messages of Go's JSON decoder,
+//! prunes and reports unknown fields, and canonicalizes values.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -9,7 +9,7 @@ use super::tree::{Alternative, Container, Field, Shape, tree};
 use crate::meta::{micro_timestamp, timestamp};
 use crate::quantity::Quantity;
 
-/// Returns the paths of unknown fields, which are removed; the error is the decoder's message.
+/// Checks and normalizes an object. Returns the paths of the pruned unknown fields, or the Go decoder's error message.
 pub fn walk(root: usize, object: &mut Value) -> Result<Vec<String>, String> {
     let mut walk = Walk {
         path: Vec::new(),
@@ -53,7 +53,7 @@ struct Walk {
     unknown: Vec<String>,
 }
 
-/// What the decoder says it met.
+/// Returns the name that Go's decoder uses for the value's JSON type.
 fn json_type_name(value: &Value) -> String {
     match value {
         Value::Null => "null",
@@ -87,7 +87,7 @@ fn go_type(shape: Shape) -> &'static str {
 }
 
 impl Walk {
-    /// The path as field errors and strict decoding write it: `spec.containers[0].image`.
+    /// Returns the current path as in field errors and strict decoding errors: `spec.containers[0].image`.
     fn full_path(&self) -> String {
         let mut path = String::new();
         for step in &self.path {
@@ -100,7 +100,7 @@ impl Walk {
         path
     }
 
-    /// The path as Go's decoder writes it: fields only.
+    /// Returns the current path as in Go decoder errors, without indexes and map keys.
     fn go_path(&self) -> String {
         let names: Vec<&str> = self
             .path
@@ -120,7 +120,7 @@ impl Walk {
         root: bool,
     ) -> Result<(), String> {
         let mut dropped: Vec<String> = Vec::new();
-        // These name their own type also where they are part of an object: an Eviction, a StatefulSet.
+        // These types carry `apiVersion` and `kind` even when nested, as in an Eviction or a StatefulSet.
         let name = &tree().types[index].name;
         let typed =
             root || name.ends_with(".DeleteOptions") || name.ends_with(".PersistentVolumeClaim");
@@ -179,7 +179,7 @@ impl Walk {
         }
     }
 
-    /// An element of a list or map, where null is the zero value.
+    /// Checks an element of a list or map. Null becomes the zero value.
     fn element(&mut self, owner: usize, shape: Shape, value: &mut Value) -> Result<(), String> {
         if value.is_null() {
             *value = match shape {
@@ -292,7 +292,7 @@ impl Walk {
     }
 
     fn bytes(&self, text: &mut String) -> Result<(), String> {
-        // Go's decoder skips line breaks, which YAML block scalars bring along.
+        // Go's base64 decoder ignores line breaks, which YAML block scalars introduce.
         if text.contains(['\r', '\n']) {
             text.retain(|character| !matches!(character, '\r' | '\n'));
         }

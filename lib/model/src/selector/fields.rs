@@ -1,4 +1,4 @@
-//! Field selectors. Which fields of a kind can be selected by, and what they are worth, is among its rules.
+//! Field selectors. Each kind's rules define its selectable fields and their values.
 
 use std::fmt;
 
@@ -22,16 +22,16 @@ pub struct FieldSelector {
     requirements: Vec<FieldRequirement>,
 }
 
-/// What every object can be selected by.
+/// The fields that are selectable for every kind.
 const METADATA: [&str; 2] = ["metadata.name", "metadata.namespace"];
 
 impl FieldSelector {
-    /// Matches everything.
+    /// Returns a selector that matches every object.
     pub fn everything() -> FieldSelector {
         FieldSelector::default()
     }
 
-    /// Reads `spec.nodeName=a,status.phase!=Failed`; unsupported fields are errors.
+    /// Parses a selector such as `spec.nodeName=a,status.phase!=Failed`. Unsupported fields are errors.
     pub fn parse(kind: &Kind, text: &str) -> Result<FieldSelector, SelectorError> {
         check_length(text).map_err(SelectorError)?;
         let mut requirements = Vec::new();
@@ -46,7 +46,7 @@ impl FieldSelector {
             };
             let value = unescape(value)?;
             let field = kind.rules().field_name(field);
-            // Kinds with fields of their own refuse others in the words of their own conversions.
+            // Kubernetes uses a different message for kinds that have their own field label conversion.
             let error = match kind.rules().fields() {
                 Some(fields) if fields.contains(&field) => None,
                 Some(_) => Some(format!("field label not supported: {field}")),
@@ -77,7 +77,7 @@ impl FieldSelector {
         self.requirements.is_empty()
     }
 
-    /// The value that a field must equal, if the selector pins it.
+    /// Returns the value that the selector requires a field to equal, if any.
     pub fn exact(&self, field: &str) -> Option<&str> {
         self.requirements
             .iter()
@@ -109,7 +109,7 @@ impl fmt::Display for FieldSelector {
     }
 }
 
-/// Splits at commas that no backslash precedes.
+/// Splits a selector at unescaped commas.
 fn split_terms(text: &str) -> Vec<&str> {
     let mut terms = Vec::new();
     let mut start = 0;
@@ -129,7 +129,7 @@ fn split_terms(text: &str) -> Vec<&str> {
     terms
 }
 
-/// Splits at the first operator. A lone exclamation mark belongs to the field's name.
+/// Splits a term at its first operator. A `!` that is not followed by `=` is part of the field name.
 fn split_term(term: &str) -> Option<(&str, bool, &str)> {
     let (field, value) = term.split_once('=')?;
     Some(match field.strip_suffix('!') {
@@ -163,7 +163,7 @@ fn unescape(value: &str) -> Result<String, SelectorError> {
     Ok(plain)
 }
 
-/// The selectable field's value as text; an absent field is the empty text.
+/// Returns a selectable field's value as a string, which is empty if the field is absent.
 fn field_value(kind: &Kind, object: &Value, field: &str) -> String {
     if let Some(value) = kind.rules().field(object, field) {
         return value;

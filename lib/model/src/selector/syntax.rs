@@ -1,4 +1,4 @@
-//! The string form of label selectors: `app=web,tier in (a,b),!old`.
+//! Parser for the string syntax of label selectors: `app=web,tier in (a,b),!old`.
 
 use std::collections::BTreeSet;
 
@@ -45,8 +45,8 @@ fn is_blank(c: char) -> bool {
     matches!(c, ' ' | '\t' | '\r' | '\n')
 }
 
-/// Longest selector accepted: four pages of labels, well above any use, so that a request cannot
-/// make the server build an endless list of requirements.
+/// Maximum selector length. It is far above real use, and bounds the number of requirements that one request can make
+/// the server build.
 const SELECTOR_MAX_BYTES: usize = 16 * 1024;
 
 /// Checks the length of a label or field selector.
@@ -67,7 +67,7 @@ fn scan(text: &str) -> Result<Vec<(Token, String)>, String> {
     while let Some(first) = rest.chars().next() {
         let length;
         if is_symbol(first) {
-            // The longest run of symbols that is a token.
+            // Take the longest run of symbols that forms a token.
             let two = rest.get(..2).and_then(symbol);
             let token = two.or_else(|| symbol(&rest[..1])).unwrap_or(Token::Error);
             length = if two.is_some() { 2 } else { 1 };
@@ -90,7 +90,7 @@ fn scan(text: &str) -> Result<Vec<(Token, String)>, String> {
     Ok(tokens)
 }
 
-/// Reads a selector's requirements, in the order in which they are written.
+/// Parses a selector into its requirements, in source order.
 pub(super) fn parse(text: &str) -> Result<Vec<Requirement>, String> {
     let mut parser = Parser {
         tokens: scan(text)?,
@@ -105,7 +105,7 @@ struct Parser {
 }
 
 impl Parser {
-    /// The next token, where `in` and `notin` count as identifiers.
+    /// Returns the next token, treating `in` and `notin` as identifiers.
     fn peek(&self) -> (Token, &str) {
         let (token, text) = self.peek_operator();
         match token {
@@ -115,7 +115,7 @@ impl Parser {
     }
 
     fn peek_operator(&self) -> (Token, &str) {
-        // The list ends with End, beyond which the position never moves.
+        // Clamp to the last token, which is always `End`.
         let index = self.position.min(self.tokens.len() - 1);
         let (token, text) = &self.tokens[index];
         (*token, text)
@@ -220,7 +220,7 @@ impl Parser {
         Ok(values)
     }
 
-    /// A list of possibly empty identifiers, up to but not including the closing parenthesis.
+    /// Parses a list of possibly empty identifiers, stopping before the closing parenthesis.
     fn identifiers(&mut self) -> Result<BTreeSet<String>, String> {
         let mut values = BTreeSet::new();
         loop {

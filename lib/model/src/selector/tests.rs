@@ -1,4 +1,4 @@
-//! Golden cases of the selectors' syntax, errors and matching.
+//! Tests for selector parsing, error messages and matching.
 
 use serde_json::json;
 

@@ -1,4 +1,4 @@
-//! What is wrong with one field, in Kubernetes' words.
+//! Field validation errors, equivalent to Kubernetes' `field.Error`.
 
 use serde_json::{Value, json};
 
@@ -17,7 +17,7 @@ pub enum FieldErrorKind {
 }
 
 impl FieldErrorKind {
-    /// The machine-readable reason in `details.causes`.
+    /// Returns the machine-readable reason for `details.causes`.
     pub fn reason(self) -> &'static str {
         match self {
             FieldErrorKind::Required => "FieldValueRequired",
@@ -58,14 +58,15 @@ impl FieldErrorKind {
     }
 }
 
-/// One fault: where (`spec.containers[0].image`), of which kind, the offending value, and what would be right.
+/// A validation error: the field path (`spec.containers[0].image`), the error type, the offending value and an
+/// explanation.
 #[derive(Debug, Clone, PartialEq)]
 pub struct FieldError {
     pub field: String,
     pub kind: FieldErrorKind,
     pub value: Value,
     pub detail: String,
-    /// Left out of the message: it is too much to show.
+    /// True if the message omits the value because it is too large.
     pub value_omitted: bool,
 }
 
@@ -146,12 +147,12 @@ impl FieldError {
         FieldError::new(field, FieldErrorKind::NotFound, value.into(), "")
     }
 
-    /// The message without the field: `Invalid value: "A": a lowercase RFC 1123 label must ...`.
+    /// Returns the message without the field path: `Invalid value: "A": a lowercase RFC 1123 label must ...`.
     pub fn body(&self) -> String {
         let mut body = self.kind.description().to_owned();
         if self.kind.shows_value() && !self.value_omitted {
             body.push_str(": ");
-            // serde_json quotes strings as Go's %q does for everything an object normally holds.
+            // For typical field values, serde_json quotes strings like Go's `%q`.
             body.push_str(&self.value.to_string());
         }
         if !self.detail.is_empty() {
@@ -161,7 +162,7 @@ impl FieldError {
         body
     }
 
-    /// The entry in a status' `details.causes`.
+    /// Returns the error as an entry of `details.causes`.
     pub fn cause(&self) -> Value {
         json!({"reason": self.kind.reason(), "message": self.body(), "field": self.field})
     }

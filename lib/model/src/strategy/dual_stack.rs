@@ -1,5 +1,5 @@
-//! Which families of addresses a Service has: what it leaves open is filled in from what the cluster has, and what it
-//! cannot get is refused. Kubernetes' rules, in its words.
+//! Dual-stack Services: defaults `ipFamilyPolicy` and `ipFamilies` from the cluster's IP families, and rejects families
+//! that the cluster does not have. The rules and messages are those of Kubernetes.
 
 use serde_json::{Value, json};
 
@@ -13,7 +13,7 @@ const REQUIRE: &str = "RequireDualStack";
 
 const POLICY: &str = "spec.ipFamilyPolicy";
 
-/// The family of a cluster address.
+/// Returns the IP family of a cluster IP.
 fn family_of(address: &str) -> &'static str {
     if address.contains(':') {
         "IPv6"
@@ -26,10 +26,10 @@ fn other(family: &str) -> &'static str {
     if family == "IPv4" { "IPv6" } else { "IPv4" }
 }
 
-/// Fills in `ipFamilyPolicy` and `ipFamilies` of a Service that is written over `old`, and sheds what a change to one
-/// family leaves behind. `served` are the cluster's families, of which the first is the default.
+/// Defaults `ipFamilyPolicy` and `ipFamilies` of a new or updated Service, and drops the secondary family on a
+/// downgrade to single-stack. `served` lists the cluster's IP families, primary first.
 ///
-/// Answers false where the fields are no sense by themselves: validation says so.
+/// Returns false if the fields are invalid in themselves; validation reports that later.
 pub fn init_ip_families(
     new: &mut Value,
     old: Option<&Value>,
@@ -46,9 +46,9 @@ pub fn init_ip_families(
     let has_selector = spec["selector"]
         .as_object()
         .is_some_and(|map| !map.is_empty());
-    // Endpoints that somebody writes by hand may be of any family, whatever the cluster has.
+    // A headless Service without a selector has manually managed endpoints, which may be of any IP family.
     let is_selectorless_headless = text(spec, "clusterIP") == "None" && !has_selector;
-    // An empty one is refused, but may have been stored with an ExternalName.
+    // An empty policy is invalid, but may have been stored while the Service was of type ExternalName.
     let is_still_empty = spec["ipFamilyPolicy"] == "" && before["ipFamilyPolicy"] == "";
     if spec["ipFamilyPolicy"].is_null() || is_still_empty {
         spec["ipFamilyPolicy"] = if is_selectorless_headless {
@@ -78,7 +78,7 @@ pub fn init_ip_families(
                 ));
             }
         } else if has > 1 {
-            // Who asks for one family alone need not take the other's traces away himself.
+            // On a downgrade to SingleStack, drop the secondary entry if the client left the list unchanged.
             if spec[field] == before[field] {
                 spec[field] = json!([spec[field][0]]);
             } else {
@@ -142,7 +142,8 @@ pub fn init_ip_families(
     Ok(true)
 }
 
-/// Whether nothing is asked anew: a Service keeps what it was given, also when the cluster gets another family since.
+/// Returns true if the update changes no IP family field. The Service then keeps its families, even if the cluster has
+/// gained another one.
 fn is_unchanged(spec: &Value, before: &Value) -> bool {
     let fields = [
         "type",
@@ -167,7 +168,7 @@ mod tests {
     const BOTH: &[&str] = &["IPv4", "IPv6"];
     const ONE: &[&str] = &["IPv4"];
 
-    /// The policy and the families, or the first refusal.
+    /// Returns the resulting policy and families, or the first error.
     fn outcome(spec: Value, old: Option<Value>, served: &[&str]) -> String {
         let old = old.map(|old| json!({"spec": old}));
         let mut new = json!({"spec": spec});
@@ -220,7 +221,7 @@ mod tests {
             assert_eq!(outcome(selected(spec.clone()), None, ONE), one, "{spec}");
             assert_eq!(outcome(selected(spec.clone()), None, BOTH), both, "{spec}");
         }
-        // Without a selector a headless Service is for whatever endpoints it is given.
+        // A headless Service without a selector accepts endpoints of both families.
         let free = json!({"clusterIP": "None", "clusterIPs": ["None"]});
         assert_eq!(
             outcome(free.clone(), None, ONE),
@@ -261,7 +262,7 @@ mod tests {
         let old = json!({"spec": dual(PREFER)});
         assert_eq!(init_ip_families(&mut new, Some(&old), BOTH), Ok(true));
         assert_eq!(new["spec"], single);
-        // A list that is made shorter does not say that by itself.
+        // Shortening a list does not by itself downgrade the Service to single-stack.
         for field in ["clusterIPs", "ipFamilies"] {
             let mut less = dual(PREFER);
             less[field] = json!([less[field][0]]);

@@ -1,4 +1,5 @@
-//! Updates of services: what the server allocated stays, and what belonged to a former type goes.
+//! Service update strategy: preserves allocated cluster IPs and node ports, and drops fields that belong to the
+//! previous Service type.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,7 +20,7 @@ fn has_node_ports(kind: &str) -> bool {
     matches!(kind, "NodePort" | "LoadBalancer")
 }
 
-/// Whether a field was left as it is stored, so that the request does not mean it.
+/// Returns true if a field still has its stored value, meaning that the request did not set it on purpose.
 fn unchanged(new: &Map<String, Value>, old: &Value, field: &str) -> bool {
     new.get(field) == old.get(field)
 }
@@ -52,7 +53,7 @@ pub fn prepare_update(new: &mut Value, old: &Value) {
     }
 }
 
-/// A manifest without addresses can be replaced over the stored service.
+/// Keeps the stored cluster IPs and IP families if the update omits them.
 fn keep_cluster_ips(spec: &mut Map<String, Value>, old: &Value) {
     for field in ["clusterIP", "clusterIPs", "ipFamilies", "ipFamilyPolicy"] {
         let empty = match spec.get(field) {
@@ -67,7 +68,7 @@ fn keep_cluster_ips(spec: &mut Map<String, Value>, old: &Value) {
     }
 }
 
-/// So can one without node ports: a port that stays keeps its number on the nodes.
+/// Keeps the stored node port of each remaining port if the update omits it.
 fn keep_node_ports(spec: &mut Map<String, Value>, old: &Value) {
     let stored = old
         .get("ports")
@@ -82,7 +83,7 @@ fn keep_node_ports(spec: &mut Map<String, Value>, old: &Value) {
             .to_owned();
         (port.get("port").and_then(Value::as_i64), protocol)
     };
-    // Reversed, so that the first of equal ports counts.
+    // Collect in reverse so that the first of duplicate ports wins.
     let stored: BTreeMap<_, _> = stored.iter().rev().map(|it| (identity(it), it)).collect();
     for port in spec
         .get_mut("ports")
@@ -107,7 +108,7 @@ fn drop_unchanged(spec: &mut Map<String, Value>, old: &Value, fields: &[&str]) {
     }
 }
 
-/// A patch of the type alone leaves fields behind that the new type may not have.
+/// Drops fields that are invalid for the new Service type, so that a patch of `type` alone succeeds.
 fn drop_type_dependent_fields(
     spec: &mut Map<String, Value>,
     old: &Value,

@@ -1,10 +1,10 @@
-//! What the cells of several kinds are made of.
+//! Helpers for table cells that several kinds share.
 
 use serde_json::{Map, Value};
 
 use crate::selector::LabelSelector;
 
-/// How many addresses or ports are listed before `+ n more...`.
+/// Maximum number of addresses or ports listed before `+ n more...`.
 const MAX_LISTED: usize = 3;
 
 pub(crate) fn list<'a>(object: &'a Value, field: &str) -> &'a [Value] {
@@ -34,7 +34,7 @@ pub(crate) fn strings<'a>(object: &'a Value, field: &str) -> Vec<&'a str> {
         .collect()
 }
 
-/// How a custom resource's column of type string shows a value: text as it is, lists as JSON, nothing as nothing.
+/// Formats a value for a custom resource's string column: strings and null are unchanged, and other values become JSON.
 pub(crate) fn as_json(value: &Value) -> Value {
     match value {
         Value::Null | Value::String(_) => value.clone(),
@@ -42,12 +42,12 @@ pub(crate) fn as_json(value: &Value) -> Value {
     }
 }
 
-/// Of a workload; one where the field is missing, as it is defaulted.
+/// Returns a workload's `replicas`, which defaults to 1.
 pub(crate) fn replicas(spec: &Value) -> i64 {
     spec["replicas"].as_i64().unwrap_or(1)
 }
 
-/// Names and images of a template's containers.
+/// Returns the names and the images of a pod template's containers.
 pub(crate) fn containers(spec: &Value) -> [Value; 2] {
     let containers = list(&spec["template"]["spec"], "containers");
     ["name", "image"].map(|field| {
@@ -63,7 +63,7 @@ pub(crate) fn selector(selector: &Value) -> String {
     }
 }
 
-/// Labels as a selector that asks for them: `a=b,c=d`.
+/// Formats a label map as a selector: `a=b,c=d`.
 pub(crate) fn label_map(labels: &Value) -> String {
     let pairs: Vec<String> = labels
         .as_object()
@@ -74,7 +74,7 @@ pub(crate) fn label_map(labels: &Value) -> String {
     or(&pairs.join(","), "<none>").to_string()
 }
 
-/// The first few, and how many more there are.
+/// Joins the first few items and appends the number of omitted ones.
 pub(crate) fn abridged(all: &[String], none: &str) -> String {
     if all.len() > MAX_LISTED {
         let (shown, rest) = all.split_at(MAX_LISTED);

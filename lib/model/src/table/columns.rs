@@ -1,4 +1,4 @@
-//! Columns of tables, and those that many kinds share.
+//! Table column definitions, including those that many kinds share.
 
 use serde_json::{Value, json};
 
@@ -38,7 +38,7 @@ impl Column<'static> {
         }
     }
 
-    /// One that `-o wide` adds.
+    /// Creates a column that is shown only with `-o wide`.
     pub const fn wide(name: &'static str, description: &'static str) -> Self {
         Column {
             priority: 1,
@@ -58,12 +58,12 @@ impl Column<'static> {
         ..Column::text("Name", "Name of the object, unique within its namespace.")
     };
     pub const AGE: Self = Column::text("Age", "Time since the server created the object.");
-    /// As custom resources have it.
+    /// The Age column of custom resources.
     pub const CREATED: Self = Column {
         cell_type: "date",
         ..Column::AGE
     };
-    /// As kinds without columns of their own have it.
+    /// The default column of kinds that define no columns.
     pub const CREATED_AT: Self = Column {
         cell_type: "date",
         ..Column::text("Created At", "Time at which the server created the object.")

@@ -1,9 +1,9 @@
-//! Durations in at most two units, as Kubernetes shortens them.
+//! Human-readable durations with at most two units, like Kubernetes' `duration.HumanDuration`.
 
-/// `45s`, `3m5s`, `25m`, `4h10m`, `30h`, `5d3h`, `90d`, `2y40d`.
+/// Formats a duration: `45s`, `3m5s`, `25m`, `4h10m`, `30h`, `5d3h`, `90d`, `2y40d`.
 ///
-/// The shorter the duration, the finer it is shown: each unit is followed by the next one only
-/// while it is small. A second or two in the future counts as now, since clocks differ.
+/// The second unit is shown only while the first is small. Negative durations of less than two seconds count as zero,
+/// to tolerate clock skew.
 pub fn human_duration(duration: jiff::SignedDuration) -> String {
     let seconds = duration.as_secs();
     if seconds < -1 {
@@ -40,7 +40,7 @@ pub fn human_duration(duration: jiff::SignedDuration) -> String {
     }
 }
 
-/// How long ago a timestamp in an object was; `<unknown>` where there is none.
+/// Returns the age of a timestamp, or `<unknown>` if it is missing or invalid.
 pub(crate) fn since(timestamp: &str, now: jiff::Timestamp) -> String {
     match timestamp.parse::<jiff::Timestamp>() {
         Ok(then) => human_duration(now.duration_since(then)),

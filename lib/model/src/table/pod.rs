@@ -1,23 +1,23 @@
-//! A pod's state in a word: what READY, STATUS and RESTARTS show.
+//! Computes the READY, STATUS and RESTARTS columns of `kubectl get pods`.
 
 use serde_json::{Value, json};
 
 use super::duration::since;
 use crate::meta;
 
-/// What `kubectl get pods` shows of a pod.
+/// A pod's state as shown by `kubectl get pods`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PodSummary {
     pub ready: usize,
     pub total: usize,
-    /// `Running`, `Init:0/1`, `CrashLoopBackOff`, `Terminating`…
+    /// The STATUS column, such as `Running`, `Init:0/1`, `CrashLoopBackOff` or `Terminating`.
     pub status: String,
     pub restarts: i64,
-    /// When the last container that was restarted had ended; empty where none was.
+    /// The most recent termination time of a restarted container, or empty if there is none.
     pub last_restart: String,
 }
 
-/// Reason that the node lifecycle gives to pods of a node that does not answer.
+/// The status reason that the node lifecycle controller sets on pods of an unreachable node.
 const NODE_LOST: &str = "NodeLost";
 
 fn list<'a>(object: &'a Value, part: &str, field: &str) -> &'a [Value] {
@@ -42,7 +42,7 @@ fn condition_is_true(pod: &Value, condition_type: &str) -> bool {
     condition(pod, condition_type).is_some_and(|condition| condition["status"] == "True")
 }
 
-/// Why a container ended: its reason, else its signal, else its exit code.
+/// Describes a container's termination by its reason, signal or exit code, in that order of preference.
 fn termination(terminated: &Value) -> String {
     let reason = string(terminated, "reason");
     if !reason.is_empty() {
@@ -65,14 +65,14 @@ impl Restarts {
     fn add(&mut self, status: &Value) {
         self.count += number(status, "restartCount");
         let ended = string(&status["lastState"]["terminated"], "finishedAt");
-        // Times of Kubernetes are all in UTC and of one length, so text order is time order.
+        // Kubernetes timestamps are fixed-length UTC strings, so they sort chronologically.
         if ended > self.last.as_str() {
             self.last = ended.to_string();
         }
     }
 }
 
-/// Sums a pod up, as Kubernetes does.
+/// Summarizes a pod like Kubernetes' `printPod`.
 pub fn summarize(pod: &Value) -> PodSummary {
     let phase = string(&pod["status"], "phase");
     let mut status = match string(&pod["status"], "reason") {
@@ -83,7 +83,7 @@ pub fn summarize(pod: &Value) -> PodSummary {
         status = "SchedulingGated".to_string();
     }
     let init_containers = list(pod, "spec", "initContainers");
-    // Init containers that are restarted always run beside the others: sidecars.
+    // Init containers with `restartPolicy: Always` are sidecars.
     let is_sidecar = |name: &str| {
         init_containers
             .iter()
@@ -209,7 +209,7 @@ pub(crate) fn cells(pod: &Value, now: jiff::Timestamp) -> Vec<Value> {
     ]
 }
 
-/// The row condition by which clients know pods that are done.
+/// Returns the `Completed` row condition for a terminated pod.
 pub(crate) fn row_conditions(pod: &Value) -> Option<Value> {
     let (reason, message) = match string(&pod["status"], "phase") {
         "Succeeded" => ("Succeeded", "The pod has completed successfully."),

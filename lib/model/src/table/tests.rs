@@ -1,4 +1,4 @@
-//! Golden rows, as Kubernetes prints them.
+//! Tests that table rows match those of Kubernetes.
 
 use serde_json::{Value, json};
 
@@ -9,7 +9,7 @@ fn now() -> jiff::Timestamp {
     "2026-01-02T00:00:00Z".parse().unwrap()
 }
 
-/// The table of these objects, as clients read it.
+/// Builds the table of these objects and parses it as a client would.
 fn table(
     kind: &Kind,
     items: &[Value],
@@ -33,7 +33,7 @@ fn table(
     serde_json::from_slice(&table.end()).unwrap()
 }
 
-/// The cells of one row, joined, the columns that only `-o wide` shows behind a bar.
+/// Returns the cells of an object's row as one string, with the `-o wide` columns after a `|`.
 fn show(kind: &Kind, object: &Value) -> String {
     let table = table(
         kind,

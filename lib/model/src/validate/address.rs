@@ -1,9 +1,9 @@
-//! Addresses that traffic can be sent to.
+//! Validation of endpoint IP addresses.
 
 use super::{Errors, name};
 use crate::status::FieldError;
 
-/// An address that traffic can be sent to from elsewhere.
+/// Checks that an IP address is routable: not unspecified, loopback or link-local.
 pub(crate) fn routable(given: &str, path: &str, errors: &mut Errors) {
     let Ok(address) = given.parse::<std::net::IpAddr>() else {
         for detail in name::address(given) {

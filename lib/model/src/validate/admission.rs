@@ -1,4 +1,4 @@
-//! Webhook configurations, admission policies and their bindings.
+//! Validation of webhook configurations, admission policies and their bindings.
 
 mod policy;
 mod rules;
@@ -17,12 +17,12 @@ const MATCH_POLICIES: [&str; 2] = ["Equivalent", "Exact"];
 const REINVOCATION_POLICIES: [&str; 2] = ["IfNeeded", "Never"];
 const REVIEW_VERSIONS: [&str; 2] = ["v1", "v1beta1"];
 const SIDE_EFFECTS: [&str; 2] = ["None", "NoneOnDryRun"];
-/// Seconds that a webhook can ask for.
+/// Maximum `timeoutSeconds` of a webhook.
 const MAX_TIMEOUT_SECONDS: i64 = 30;
-/// Conditions of one webhook or policy.
+/// Maximum number of match conditions of a webhook or policy.
 const MAX_MATCH_CONDITIONS: usize = 64;
 
-/// Faults of the webhooks of a configuration. An expression that was there before the change stays as it is.
+/// Validates the webhooks of a configuration. Unchanged match conditions are not validated again.
 pub(crate) fn webhooks(object: &Value, old: Option<&Value>, errors: &mut Errors) {
     let mut names = BTreeSet::new();
     for (index, webhook) in items(&object["webhooks"]).iter().enumerate() {
@@ -92,7 +92,7 @@ fn check_webhook(hook: &Value, path: &str, same_conditions: bool, errors: &mut E
     review_versions(&hook["admissionReviewVersions"], &versions, errors);
 }
 
-/// Complains about a word outside the listed ones, if there is any.
+/// Reports an error if an optional field is set to a value that is not in `allowed`.
 fn optional_one_of(value: &Value, path: &str, field: &str, allowed: &[&str], errors: &mut Errors) {
     let given = text(value, field);
     if !value[field].is_null() && !allowed.contains(&given) {
@@ -101,7 +101,7 @@ fn optional_one_of(value: &Value, path: &str, field: &str, allowed: &[&str], err
     }
 }
 
-/// A name with a domain, by which refusals tell who refuses.
+/// Checks that a webhook name, which appears in denial messages, is a fully qualified domain name.
 fn qualified_name(given: &str, path: &str, errors: &mut Errors) {
     let messages = name::subdomain(given);
     if given.is_empty() {
@@ -139,7 +139,7 @@ fn review_versions(versions: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// `matchConditions` of a webhook or policy.
+/// Validates the `matchConditions` of a webhook or policy.
 fn conditions(
     conditions: &Value,
     known: Declarations,
@@ -175,7 +175,7 @@ fn conditions(
     }
 }
 
-/// What an expression may say at its place.
+/// The environment and the expected result type of a CEL expression.
 struct Expression<'a> {
     optional_one_of: Declarations,
     variables: &'a VariableTypes,
@@ -183,7 +183,7 @@ struct Expression<'a> {
 }
 
 impl Expression<'_> {
-    /// Faults of the expression in a field, which has to be there: `missing` says so.
+    /// Compiles the required expression in `field`. `missing` is the error detail if it is empty.
     fn check(&self, value: &Value, field: &str, path: &str, missing: &str, errors: &mut Errors) {
         let source = text(value, field);
         let path = format!("{path}.{field}");

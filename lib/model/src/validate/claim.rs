@@ -1,4 +1,4 @@
-//! What claims and volumes ask alike, and the claims that pods and workloads have templates of.
+//! Validation shared by PersistentVolumeClaims, PersistentVolumes, and the claim templates of pods and workloads.
 
 use serde_json::{Value, json};
 
@@ -14,7 +14,7 @@ const ACCESS_MODES: [&str; 4] = [
 ];
 const VOLUME_MODES: [&str; 2] = ["Block", "Filesystem"];
 
-/// `accessModes` of a claim or a volume.
+/// Validates the `accessModes` of a claim or volume.
 pub fn access_modes(spec: &Value, path: &str, detail: &str, errors: &mut Errors) {
     let path = format!("{path}.accessModes");
     let modes = items(&spec["accessModes"]);
@@ -34,7 +34,7 @@ pub fn access_modes(spec: &Value, path: &str, detail: &str, errors: &mut Errors)
     }
 }
 
-/// `volumeMode` and `storageClassName`, which claims and volumes spell alike.
+/// Validates the `volumeMode` and the class names of a claim or volume.
 pub fn mode_and_class(spec: &Value, path: &str, errors: &mut Errors) {
     if let Some(mode) = spec["volumeMode"].as_str()
         && !VOLUME_MODES.contains(&mode)
@@ -57,7 +57,7 @@ pub fn mode_and_class(spec: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// A size, which has to be more than nothing.
+/// Checks that a storage size is positive.
 pub fn size(size: &Value, path: &str, errors: &mut Errors) {
     let parsed = size.as_str().and_then(|text| Quantity::parse(text).ok());
     if parsed.is_some_and(|size| size.is_zero() || size.is_negative()) {
@@ -66,7 +66,7 @@ pub fn size(size: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// `spec` of a claim, or of the template of one.
+/// Validates the `spec` of a claim or claim template.
 pub fn spec(spec: &Value, path: &str, errors: &mut Errors) {
     access_modes(spec, path, "at least 1 access mode is required", errors);
     if !spec["selector"].is_null() {
@@ -83,7 +83,7 @@ pub fn spec(spec: &Value, path: &str, errors: &mut Errors) {
     sources(spec, path, errors);
 }
 
-/// What a volume begins with, under both of its names.
+/// Validates `dataSource` and `dataSourceRef`, which must agree.
 fn sources(spec: &Value, path: &str, errors: &mut Errors) {
     source(&spec["dataSource"], &format!("{path}.dataSource"), errors);
     let reference = &spec["dataSourceRef"];
@@ -97,11 +97,11 @@ fn sources(spec: &Value, path: &str, errors: &mut Errors) {
         "" => "must match dataSourceRef",
         _ => "may not be specified when dataSourceRef.namespace is specified",
     };
-    // Kubernetes shows an empty value here.
+    // Kubernetes reports an empty value here.
     errors.push(FieldError::invalid(path, json!({}), detail));
 }
 
-/// Another claim, a snapshot, or what somebody else's kind stands for.
+/// Validates a data source reference: a claim, a snapshot, or a volume populator's resource.
 fn source(source: &Value, path: &str, errors: &mut Errors) {
     if source.is_null() {
         return;

@@ -1,4 +1,4 @@
-//! Containers: names and images, ports, environment, mounts, probes.
+//! Container validation: names, images, ports, environment, volume mounts and probes.
 
 mod restart;
 
@@ -14,7 +14,7 @@ use crate::status::FieldError;
 
 pub use restart::may_restart;
 
-/// All containers of the pod at `path`; `volumes` are the names that may be mounted.
+/// Validates all containers of the pod spec at `path`. `volumes` holds the names that they may mount.
 pub fn containers(spec: &Value, path: &str, volumes: &BTreeSet<String>, errors: &mut Errors) {
     let mut names: BTreeSet<String> = BTreeSet::new();
     let mut host_ports: BTreeSet<String> = BTreeSet::new();
@@ -40,7 +40,7 @@ pub fn containers(spec: &Value, path: &str, volumes: &BTreeSet<String>, errors: 
             if list == "containers" {
                 host_port_conflicts(container, &path, &mut host_ports, errors);
             } else {
-                // They run one after the other.
+                // These containers do not run concurrently, so check each one separately.
                 host_port_conflicts(container, &path, &mut BTreeSet::new(), errors);
             }
             resize_policy(container, &path, text(spec, "restartPolicy"), errors);
@@ -107,7 +107,7 @@ fn name_and_image(container: &Value, path: &str, errors: &mut Errors) {
     );
 }
 
-/// What a container takes without a restart, by resource.
+/// Validates `resizePolicy`, which specifies per resource whether a resize restarts the container.
 fn resize_policy(container: &Value, path: &str, pod_restarts: &str, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for (index, policy) in items(&container["resizePolicy"]).iter().enumerate() {
@@ -292,7 +292,7 @@ fn mounts(container: &Value, path: &str, volumes: &BTreeSet<String>, errors: &mu
     }
 }
 
-/// Whether what is mounted below is read-only, too.
+/// Validates a mount's `recursiveReadOnly`.
 fn recursive_read_only(mount: &Value, path: &str, errors: &mut Errors) {
     const FIELD: &str = "recursiveReadOnly";
     let wanted = text(mount, FIELD);
@@ -311,7 +311,7 @@ fn recursive_read_only(mount: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// A path inside something: relative, and never upward.
+/// Checks that a path is relative and has no `..` segment.
 pub fn relative_path(given: &str, path: &str, errors: &mut Errors) {
     if given.starts_with('/') {
         errors.push(FieldError::invalid(path, given, "must be a relative path"));

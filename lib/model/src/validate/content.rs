@@ -1,4 +1,4 @@
-//! What ConfigMaps and Secrets share: keys that can be files, and a limit of all values together.
+//! Validation shared by ConfigMaps and Secrets: keys, total size and immutability.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::{Errors, name};
 use crate::status::FieldError;
 
-/// All values of one ConfigMap or Secret together.
+/// Maximum total size of the values of a ConfigMap or Secret.
 pub(crate) const CONTENT_MAX_BYTES: usize = 1024 * 1024;
 
 pub(crate) fn entries(map: &Value) -> impl Iterator<Item = (&String, &Value)> {
@@ -27,7 +27,7 @@ pub(crate) fn check_key(key: &str, path: &str, errors: &mut Errors) {
     }
 }
 
-/// Once `immutable` is set, neither it nor the content changes.
+/// Rejects changes to the data or to `immutable` once `immutable` is set.
 pub(crate) fn immutable(new: &Value, old: &Value, fields: &[&str], errors: &mut Errors) {
     if old["immutable"].as_bool() != Some(true) {
         return;

@@ -1,7 +1,7 @@
-//! CustomResourceDefinitions: whether the kinds that they describe can be served.
+//! CustomResourceDefinition validation.
 //!
-//! Kubernetes judges what all versions have in common once, and names a place for it that its newer form of definitions
-//! does not have: `spec.validation` stands for the schema of every version.
+//! Kubernetes validates a part that is identical in all versions only once, and reports it under a v1beta1 field path:
+//! `spec.validation` stands for the schema of every version.
 
 mod defaults;
 mod parts;
@@ -17,13 +17,13 @@ use super::{Errors, items, name, one_of, text, webhook};
 use crate::meta;
 use crate::status::FieldError;
 
-/// The annotation that a definition needs in a group of Kubernetes' own.
+/// The annotation that a CRD in a protected Kubernetes group requires.
 const APPROVAL: &str = "api-approved.kubernetes.io";
 const DEPRECATION_MAX_BYTES: usize = 256;
-/// Versions of the question that converting webhooks are asked.
+/// The supported ConversionReview versions.
 const REVIEW_VERSIONS: [&str; 2] = ["v1", "v1beta1"];
 
-/// Faults of a definition, whether it is new or changed.
+/// Validates a new or updated CRD.
 pub(crate) fn check(object: &Value, errors: &mut Errors) {
     let spec = &object["spec"];
     let names = &spec["names"];
@@ -50,7 +50,7 @@ pub(crate) fn check(object: &Value, errors: &mut Errors) {
     stored_versions(object, errors);
 }
 
-/// Names have the form that paths and types need.
+/// Checks that a CRD's names are valid in URL paths and as type names.
 pub(crate) fn check_names(names: &Value, path: &str, errors: &mut Errors) {
     let mut label = |field: String, given: &str, mixed: bool| {
         let messages = if mixed {
@@ -136,7 +136,7 @@ fn versions(versions: &[Value], errors: &mut Errors) {
         deprecation(version, &path, errors);
         all.push((path, version, status(version)));
     }
-    // Each part of a version by its own path, or once for all.
+    // Validate each part once if it is identical in all versions, or else per version.
     let any_status = versions.iter().any(status);
     let each = |field: &str, common: &str| -> Vec<(String, &Value, bool)> {
         match all.first() {
@@ -178,7 +178,7 @@ fn versions(versions: &[Value], errors: &mut Errors) {
     }
 }
 
-/// What clients of an old version are told.
+/// Validates a version's `deprecationWarning`.
 fn deprecation(version: &Value, path: &str, errors: &mut Errors) {
     let Some(warning) = version["deprecationWarning"].as_str() else {
         return;
@@ -260,7 +260,7 @@ fn conversion(conversion: &Value, errors: &mut Errors) {
     }
 }
 
-/// Every version in whose form objects may still be stored has to be described.
+/// Checks that `spec.versions` includes every version in which objects may still be stored.
 fn stored_versions(object: &Value, errors: &mut Errors) {
     const PATH: &str = "status.storedVersions";
     let stored = items(&object["status"]["storedVersions"]);
@@ -294,7 +294,7 @@ fn stored_versions(object: &Value, errors: &mut Errors) {
     }
 }
 
-/// What stays as it is in a definition whose kind is served.
+/// Checks the immutable fields. `scope` and `names.kind` become immutable once the CRD is established.
 pub(crate) fn check_update(new: &Value, old: &Value, errors: &mut Errors) {
     let established = items(&old["status"]["conditions"])
         .iter()
@@ -314,7 +314,7 @@ pub(crate) fn check_update(new: &Value, old: &Value, errors: &mut Errors) {
     }
 }
 
-/// Whether a group is one of Kubernetes' own.
+/// Returns true if the group is reserved for Kubernetes (`k8s.io` or `kubernetes.io`).
 fn is_protected(group: &str) -> bool {
     ["k8s.io", "kubernetes.io"].iter().any(|own| {
         let before = group.strip_suffix(own);
@@ -322,7 +322,7 @@ fn is_protected(group: &str) -> bool {
     })
 }
 
-/// What became of a definition's question to Kubernetes' reviewers: the condition's status and reason, and a message.
+/// Returns the status, reason and message of the API approval condition, or `None` if the CRD's group is not protected.
 pub fn approval(object: &Value) -> Option<(&'static str, &'static str, String)> {
     if !is_protected(text(&object["spec"], "group")) {
         return None;
@@ -345,7 +345,7 @@ pub fn approval(object: &Value) -> Option<(&'static str, &'static str, String)> 
     })
 }
 
-/// A definition in a group of Kubernetes' own says who approved it.
+/// Checks that a CRD in a protected group has a valid approval annotation.
 pub(crate) fn check_approval(new: &Value, old: Option<&Value>, errors: &mut Errors) {
     let reason = |object: &Value| approval(object).map(|(_, reason, _)| reason);
     let path = format!("metadata.annotations[{APPROVAL}]");
@@ -360,7 +360,7 @@ pub(crate) fn check_approval(new: &Value, old: Option<&Value>, errors: &mut Erro
     }
 }
 
-/// Formats in its schemas that mean nothing.
+/// Returns warnings for unrecognized formats in a CRD's schemas.
 pub(crate) fn unknown_formats(object: &Value) -> Vec<String> {
     let mut found = Vec::new();
     for version in items(&object["spec"]["versions"]) {

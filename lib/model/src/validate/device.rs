@@ -1,4 +1,4 @@
-//! Volumes that containers get as devices, without a file system.
+//! Validation of raw block volumes (`volumeDevices`).
 
 use std::collections::BTreeSet;
 
@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::{Errors, Index, index_by, items, text};
 use crate::status::FieldError;
 
-/// `volumeDevices` of a container; `volumes` are the pod's.
+/// Validates a container's `volumeDevices` against the pod's `volumes`.
 pub fn devices(container: &Value, path: &str, volumes: &Index<'_>, errors: &mut Errors) {
     let (mut names, mut device_paths) = (BTreeSet::new(), BTreeSet::new());
     let [mount_names, mount_paths] =

@@ -1,4 +1,4 @@
-//! Environment variables, and the references to fields and resources of the pod that volumes share with them.
+//! Validation of environment variables, and of the downward API references that they share with volumes.
 
 use serde_json::Value;
 
@@ -6,7 +6,7 @@ use super::{Errors, FieldFormat, FieldFormats, Index, container, field_format, i
 use crate::quantity::Quantity;
 use crate::status::FieldError;
 
-/// Fields of a pod that an environment variable can show.
+/// Pod fields that an environment variable can reference.
 const ENVIRONMENT_FIELDS: [&str; 9] = [
     "metadata.name",
     "metadata.namespace",
@@ -19,7 +19,7 @@ const ENVIRONMENT_FIELDS: [&str; 9] = [
     "status.podIPs",
 ];
 
-/// Resources that an environment variable or a downward API file can show.
+/// Resources that an environment variable or a downward API file can reference.
 const RESOURCE_FIELDS: [&str; 6] = [
     "limits.cpu",
     "limits.ephemeral-storage",
@@ -39,7 +39,7 @@ const SOURCES: FieldFormats = &[
     ("envFrom[].secretRef.name", FieldFormat::SUBDOMAIN),
 ];
 
-/// What amounts can be shown in.
+/// The allowed divisors for CPU.
 const CPU_UNITS: [&str; 2] = ["1m", "1"];
 const BYTE_UNITS: [&str; 13] = [
     "1", "1k", "1M", "1G", "1T", "1P", "1E", "1Ki", "1Mi", "1Gi", "1Ti", "1Pi", "1Ei",
@@ -93,7 +93,7 @@ pub fn environment(container: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// Variables out of files, which lie in an emptyDir among `volumes`.
+/// Validates `fileKeyRef` variables, whose file must be in an emptyDir volume.
 pub fn files(owner: &Value, path: &str, volumes: &Index<'_>, errors: &mut Errors) {
     for (index, variable) in items(&owner["env"]).iter().enumerate() {
         let reference = &variable["valueFrom"]["fileKeyRef"];
@@ -186,7 +186,8 @@ fn value_from(variable: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// `metadata.labels['key']` and `metadata.annotations['key']` are allowed beside `supported`.
+/// Validates a `fieldRef`. `metadata.labels['key']` and `metadata.annotations['key']` are allowed in addition to
+/// `supported`.
 pub fn field_reference(reference: &Value, path: &str, supported: &[&str], errors: &mut Errors) {
     if text(reference, "apiVersion").is_empty() {
         errors.push(FieldError::required(format!("{path}.apiVersion"), ""));
@@ -222,7 +223,7 @@ pub fn field_reference(reference: &Value, path: &str, supported: &[&str], errors
     }
 }
 
-/// In a volume the container has to be named.
+/// Validates a `resourceFieldRef`. In a volume, `containerName` is required.
 pub fn resource_reference(reference: &Value, path: &str, in_volume: bool, errors: &mut Errors) {
     if in_volume && text(reference, "containerName").is_empty() {
         errors.push(FieldError::required(format!("{path}.containerName"), ""));

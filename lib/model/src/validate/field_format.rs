@@ -1,28 +1,29 @@
-//! What a field must look like whatever stands beside it, as rows of a table: where it is, and its form.
+//! Table-driven validation of individual fields: each entry pairs a field path with the format that the value must
+//! have.
 
 use serde_json::Value;
 
 use super::{Errors, claim, items, metadata, name, one_of, resources, text};
 use crate::status::FieldError;
 
-/// Ways to fields, with `[]` for every item of a list, and what is asked of those that are there.
+/// Field paths and their formats. `[]` in a path means every item of a list. Absent fields are not checked.
 pub type FieldFormats = &'static [(&'static str, FieldFormat)];
 
 #[derive(Clone, Copy)]
 pub enum FieldFormat {
-    /// A text with these faults; an empty one stands for none.
+    /// An optional string, validated by this function unless it is empty.
     Name(fn(&str) -> Vec<String>),
-    /// The same where it may not be empty.
+    /// A string that is validated by this function even if it is empty.
     Filled(fn(&str) -> Vec<String>),
     OneOf(&'static [&'static str]),
-    /// A map that has this text.
+    /// An object in which this string field is required.
     With(&'static str),
     NotNegative,
-    /// A list without two equal items.
+    /// A list without duplicate items.
     Set,
-    /// A list without two items that are equal in this field.
+    /// A list whose items are unique in this field.
     Keyed(&'static str),
-    /// Whatever a function says of the value at a path.
+    /// A value that is validated by a custom function.
     By(fn(&Value, &str, &mut Errors)),
 }
 
@@ -38,7 +39,7 @@ impl FieldFormat {
     pub const ANNOTATIONS: FieldFormat = FieldFormat::By(metadata::annotations);
     pub const RESOURCE_LIST: FieldFormat = FieldFormat::By(resources::list);
     pub const CLAIM: FieldFormat = FieldFormat::By(claim::spec);
-    /// Those of `metav1`.
+    /// A list of `metav1.Condition`.
     pub const CONDITIONS: FieldFormat = FieldFormat::By(conditions);
 
     pub(crate) fn check(self, value: &Value, path: &str, errors: &mut Errors) {
@@ -128,7 +129,8 @@ fn conditions(list: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// Faults of what lies below `value`, which is at `path`; that of an object is empty.
+/// Checks the fields below `value` against their formats. `path` is the path of `value`, and is empty for a whole
+/// object.
 pub(crate) fn check<'a>(
     formats: impl IntoIterator<Item = &'a (&'static str, FieldFormat)>,
     value: &Value,

@@ -1,8 +1,8 @@
-//! Istio's networking kinds, in the words of Istio's own validation, each fault with its field.
+//! Validation of Istio kinds, with the same messages as Istio and a field path for each error.
 //!
-//! First the rules that the table of types tells ([`rules`]): enumerations, durations, required and exclusive fields.
-//! An object that keeps them is read as its type, and what remains is judged kind by kind, faults and warnings in one
-//! pass. Source: `pkg/config/validation` of Istio 1.2x.
+//! The constraints in the type table ([`rules`]) are checked first: enums, durations, and required and mutually
+//! exclusive fields. If they hold, the object is decoded and the kind-specific checks collect errors and warnings in
+//! one pass. Based on `pkg/config/validation` of Istio 1.2x.
 
 pub(crate) mod authorization_policy;
 pub(crate) mod destination_rule;
@@ -32,7 +32,7 @@ use serde_json::Value;
 use crate::istio::Object;
 use crate::status::FieldError;
 
-/// What is wrong, and what is only odd.
+/// The errors and warnings of one validation.
 #[derive(Default)]
 pub(crate) struct Report {
     pub errors: Vec<FieldError>,
@@ -53,12 +53,12 @@ impl Report {
         self.errors.push(FieldError::required(path, detail));
     }
 
-    /// Fields that do not go together.
+    /// Records a forbidden field or combination of fields.
     fn forbidden(&mut self, path: impl Into<String>, detail: impl Into<String>) {
         self.errors.push(FieldError::forbidden(path, detail));
     }
 
-    /// A fault that a check of one value answered, if any.
+    /// Records the error from a single-value check, if it failed.
     fn check(
         &mut self,
         path: &str,
@@ -75,11 +75,10 @@ impl Report {
     }
 }
 
-/// What an object of the type with this OpenAPI name has: first by the rules of the table of types, then, as the type,
-/// by `check`.
+/// Validates an object of the type with this OpenAPI name: first against the type table's constraints, then with
+/// `check` on the decoded object.
 ///
-/// Reads the object as its type; one that keeps the rules of the table does not fail to be read, and if one did, that
-/// would be said and not hidden.
+/// Decoding should not fail once the constraints hold. If it does, the failure is reported as an error.
 pub(crate) fn read<S: Default + DeserializeOwned>(
     definition: &str,
     object: &Value,

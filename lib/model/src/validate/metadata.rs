@@ -1,4 +1,4 @@
-//! Rules for every object's metadata, and for the label selectors that refer to it.
+//! Validation of `ObjectMeta` and label selectors.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,7 @@ use crate::kinds::Kind;
 use crate::meta;
 use crate::status::FieldError;
 
-/// All annotations of one object together.
+/// Maximum total size of an object's annotations.
 pub const ANNOTATIONS_MAX_BYTES: usize = 256 * 1024;
 
 pub fn create(kind: &Kind, object: &Value, errors: &mut Errors) {
@@ -48,10 +48,10 @@ pub fn create(kind: &Kind, object: &Value, errors: &mut Errors) {
     contents(kind, object, errors);
 }
 
-/// What names are drawn with.
+/// Validates `generateName`.
 fn check_generate_name(kind: &Kind, object: &Value, errors: &mut Errors) {
     let given = meta::generate_name(object);
-    // The suffix follows, so a trailing dash is fine.
+    // A trailing dash is allowed, because a random suffix is appended.
     let checked = match given.strip_suffix('-') {
         Some(stem) => format!("{stem}a"),
         None if given.is_empty() => return,
@@ -121,7 +121,7 @@ fn contents(kind: &Kind, object: &Value, errors: &mut Errors) {
     let metadata = &object["metadata"];
     labels(&metadata["labels"], "metadata.labels", errors);
     annotations(&metadata["annotations"], "metadata.annotations", errors);
-    // Of custom resources they are only warned about.
+    // For custom resources, invalid finalizer names only cause warnings.
     let finalizers: &[Value] = match kind.is_from_crd() {
         true => &[],
         false => items(&metadata["finalizers"]),
@@ -195,7 +195,7 @@ pub fn annotations(map: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// A LabelSelector.
+/// Validates a `metav1.LabelSelector`.
 pub fn selector(selector: &Value, path: &str, errors: &mut Errors) {
     labels(
         &selector["matchLabels"],

@@ -1,4 +1,4 @@
-//! Name validation: re-exports [`trireme_formats::name`] and adds CIDR validation, which needs [`crate::range`].
+//! Name validation: re-exports [`trireme_formats::name`] and adds CIDR validation, which needs [`crate::cidr`].
 
 pub use trireme_formats::name::*;
 

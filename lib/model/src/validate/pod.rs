@@ -1,4 +1,4 @@
-//! Pods and pod templates.
+//! Validation of pods and pod templates.
 
 use std::collections::BTreeSet;
 
@@ -43,7 +43,7 @@ const FIELD_FORMATS: FieldFormats = &[
     ),
 ];
 
-/// `spec` of a pod or of a template, at `path`.
+/// Validates the `spec` of a pod or pod template at `path`.
 pub fn spec(spec: &Value, path: &str, errors: &mut Errors) {
     let field = |name: &str| format!("{path}.{name}");
     let volumes = volume::volumes(&spec["volumes"], &field("volumes"), errors);
@@ -136,7 +136,7 @@ fn named(
     }
 }
 
-/// User and group ids, of a pod or of a container.
+/// Validates the user and group IDs in a pod or container security context.
 pub fn ids(context: &Value, path: &str, errors: &mut Errors) {
     for field in ["runAsUser", "runAsGroup", "fsGroup"] {
         if let Some(id) = context[field].as_i64()
@@ -148,7 +148,8 @@ pub fn ids(context: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// Profiles of seccomp and AppArmor, of a pod or of a container. A misspelt one would confine nothing.
+/// Validates the seccomp and AppArmor profiles in a security context. A misspelled type would leave the container
+/// unconfined.
 pub fn profiles(context: &Value, path: &str, errors: &mut Errors) {
     for (field, title) in [
         ("seccompProfile", "seccomp"),
@@ -224,7 +225,8 @@ fn security(context: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// Containers see the node's processes, or each other's; and what a pod shares with its node is not its own to set.
+/// Validates the use of host namespaces: sysctls must not affect a namespace shared with the node, and `hostPID`
+/// excludes `shareProcessNamespace`.
 fn host_namespaces(spec: &Value, path: &str, errors: &mut Errors) {
     const IPC_SYSCTLS: [&str; 4] = ["kernel.shm", "kernel.msg", "kernel.sem", "fs.mqueue."];
     for (index, sysctl) in items(&spec["securityContext"]["sysctls"])
@@ -248,7 +250,8 @@ fn host_namespaces(spec: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// Users of its own go with no namespace of the host and no block device, and a `/proc` that hides nothing goes only with them.
+/// Validates user namespaces: `hostUsers: false` excludes host namespaces and block devices, and is required for
+/// `procMount: Unmasked`.
 fn user_namespace(spec: &Value, path: &str, errors: &mut Errors) {
     let own = spec["hostUsers"] == false;
     for field in ["hostNetwork", "hostPID", "hostIPC"] {
@@ -279,7 +282,7 @@ fn user_namespace(spec: &Value, path: &str, errors: &mut Errors) {
 }
 
 fn dns_config(spec: &Value, path: &str, errors: &mut Errors) {
-    /// As glibc's resolver reads them.
+    /// The limit of glibc's resolver.
     const MAX_NAMESERVERS: usize = 3;
     const MAX_SEARCHES: usize = 32;
     let path = format!("{path}.dnsConfig");
@@ -352,8 +355,8 @@ fn readiness_gates(spec: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// Changes of a pod beside its status: the image of a container, added tolerations, removed scheduling gates, a
-/// shorter deadline.
+/// Validates a pod spec update. Allowed changes are container images, added tolerations, removed scheduling gates, a
+/// shorter deadline, and narrower node constraints while the pod is gated.
 pub fn update(new: &Value, old: &Value, errors: &mut Errors) {
     let (new, old) = (&new["spec"], &old["spec"]);
     if new == old {
@@ -389,7 +392,7 @@ pub fn update(new: &Value, old: &Value, errors: &mut Errors) {
         _ => {}
     }
     tolerations(new, old, errors);
-    // What may change is made equal; anything that still differs may not.
+    // Reset the mutable fields to their old values. Any remaining difference is forbidden.
     let mut masked = new.clone();
     for list in ["containers", "initContainers"] {
         for (index, container) in items(&old[list]).iter().enumerate() {
@@ -437,7 +440,7 @@ pub fn update(new: &Value, old: &Value, errors: &mut Errors) {
     }
 }
 
-/// A pod that waits at a gate may be given fewer nodes to choose from, never more.
+/// Checks that an update of a gated pod only narrows its node selector and node affinity.
 fn check_only_narrowed(new: &Value, old: &Value, errors: &mut Errors) {
     const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
     let mut labels = old["nodeSelector"].as_object().into_iter().flatten();
@@ -484,7 +487,7 @@ fn tolerations(new: &Value, old: &Value, errors: &mut Errors) {
     }
 }
 
-/// Paths at which two values differ, as deep as both are maps or lists of one length.
+/// Collects the paths at which two values differ, descending into maps and into lists of equal length.
 fn differences(new: &Value, old: &Value, path: &str, changed: &mut Vec<String>) {
     match (new, old) {
         (Value::Object(after), Value::Object(before)) => {
@@ -505,7 +508,7 @@ fn differences(new: &Value, old: &Value, path: &str, changed: &mut Vec<String>) 
     }
 }
 
-/// Changes through `pods/ephemeralcontainers`.
+/// Validates an update through `pods/ephemeralcontainers`.
 pub fn ephemeral_update(new: &Value, old: &Value, errors: &mut Errors) {
     let added = super::index_by(&new["spec"]["ephemeralContainers"], "name");
     for (index, before) in items(&old["spec"]["ephemeralContainers"])

@@ -1,4 +1,4 @@
-//! What is said of a pod in its status.
+//! Pod status validation.
 
 use serde_json::Value;
 
@@ -44,14 +44,14 @@ fn user(user: &Value, path: &str, errors: &mut Errors) {
     field_format::check(&ids, user, path, errors);
 }
 
-/// Which claims were made for the entries of the specification.
+/// Validates `status.resourceClaimStatuses` against `spec.resourceClaims`.
 fn claims(pod: &Value, errors: &mut Errors) {
     let entries = items(&pod["spec"]["resourceClaims"]);
     for (index, claim_status) in items(&pod["status"]["resourceClaimStatuses"])
         .iter()
         .enumerate()
     {
-        // Kubernetes names this field for both.
+        // Kubernetes reports both errors on this field.
         let path = format!("status.resourceClaimStatuses[{index}].name");
         if !claim_status["resourceClaimName"].is_null() {
             FieldFormat::NON_EMPTY_SUBDOMAIN.check(
@@ -74,7 +74,7 @@ fn claims(pod: &Value, errors: &mut Errors) {
     }
 }
 
-/// Changes of a pod's status: a container that has ended for good stays ended.
+/// Validates a pod status update. A terminated container that cannot be restarted must stay terminated.
 pub fn update(new: &Value, old: &Value, errors: &mut Errors) {
     let first = &new["status"]["hostIPs"][0];
     if !first.is_null() && text(first, "ip") != text(&new["status"], "hostIP") {

@@ -1,4 +1,4 @@
-//! Probes and lifecycle handlers.
+//! Validation of probes and lifecycle hooks.
 
 use serde_json::Value;
 
@@ -50,7 +50,7 @@ fn handler(handler: &Value, path: &str, allowed: &[&str], errors: &mut Errors) {
     }
 }
 
-/// A port by number or name.
+/// Validates a port given by number or name.
 pub fn port_reference(port: &Value, path: &str, errors: &mut Errors) {
     let messages = match port {
         Value::String(text) => name::port_name(text),
@@ -106,7 +106,7 @@ pub fn probe(probe: &Value, path: &str, kind: &str, errors: &mut Errors) {
     }
 }
 
-/// A sleep ends within the pod's `grace_seconds`.
+/// Validates lifecycle hooks. A `sleep` must not exceed the pod's `grace_seconds`.
 pub fn lifecycle(lifecycle: &Value, path: &str, grace_seconds: Option<i64>, errors: &mut Errors) {
     for hook in ["postStart", "preStop"] {
         if let Some(seconds) = lifecycle[hook]["sleep"]["seconds"].as_i64()

@@ -1,4 +1,4 @@
-//! Requests and limits.
+//! Validation of resource requests, limits and resource lists.
 
 use serde_json::Value;
 
@@ -14,7 +14,7 @@ fn is_standard(resource: &str) -> bool {
     matches!(resource, "cpu" | "memory" | "ephemeral-storage") || resource.starts_with("hugepages-")
 }
 
-/// What quotas limit by plain names beside that, in whole objects …
+/// The standard object count resources of a ResourceQuota.
 const QUOTA_OBJECT_COUNTS: [&str; 9] = [
     "configmaps",
     "persistentvolumeclaims",
@@ -26,7 +26,7 @@ const QUOTA_OBJECT_COUNTS: [&str; 9] = [
     "services.loadbalancers",
     "services.nodeports",
 ];
-/// … and in amounts.
+/// The standard request and limit resources of a ResourceQuota.
 const QUOTA_REQUESTS_AND_LIMITS: [&str; 7] = [
     "limits.cpu",
     "limits.ephemeral-storage",
@@ -44,7 +44,7 @@ fn is_quota_resource(resource: &str) -> bool {
         || QUOTA_REQUESTS_AND_LIMITS.contains(&resource)
 }
 
-/// A resource of whatever sort: one with a plain name that everybody knows, or one of somebody's domain.
+/// Checks that a resource name is standard or fully qualified. Returns true if it is valid.
 pub fn resource_name(resource: &str, path: &str, errors: &mut Errors) -> bool {
     let messages = name::qualified(resource);
     let before = errors.len();
@@ -62,7 +62,7 @@ pub fn resource_name(resource: &str, path: &str, errors: &mut Errors) -> bool {
     errors.len() == before
 }
 
-/// One that containers can ask for.
+/// Checks that a resource name is valid for containers. Returns true if it is.
 pub fn container_resource_name(resource: &str, path: &str, errors: &mut Errors) -> bool {
     let is_valid = resource_name(resource, path, errors);
     let messages = name::qualified(resource);
@@ -74,7 +74,7 @@ pub fn container_resource_name(resource: &str, path: &str, errors: &mut Errors) 
     is_valid
 }
 
-/// What a quota limits, and how far.
+/// Validates the resource names and quantities of a ResourceQuota.
 pub fn quota_resources(list: &Value, path: &str, errors: &mut Errors) {
     for (resource, value) in list.as_object().into_iter().flatten() {
         let path = format!("{path}[{resource}]");
@@ -101,7 +101,7 @@ pub fn quota_resources(list: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// `resources` of a container: known names, nothing negative, requests within limits.
+/// Validates a container's `resources`: valid names, non-negative quantities, and requests within limits.
 pub fn requirements(requirements: &Value, path: &str, errors: &mut Errors) {
     amounts(&requirements["limits"], &format!("{path}.limits"), errors);
     amounts(
@@ -131,7 +131,7 @@ pub fn requirements(requirements: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// `resources` of a pod as a whole, beside those of its containers.
+/// Validates pod-level `resources` against those of the containers.
 pub fn pod_level(spec: &Value, path: &str, errors: &mut Errors) {
     let (own, containers) = (&spec["resources"], items(&spec["containers"]));
     for side in ["limits", "requests"] {
@@ -213,7 +213,7 @@ fn amounts(list: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// Capacity or another plain list of amounts.
+/// Validates a plain resource list, such as a node's capacity.
 pub fn list(list: &Value, path: &str, errors: &mut Errors) {
     for (resource, value) in list.as_object().into_iter().flatten() {
         let path = format!("{path}[{resource}]");

@@ -1,4 +1,4 @@
-//! Where a pod may run: tolerations, affinities, spreading.
+//! Validation of scheduling constraints: tolerations, taints, affinity and topology spread.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,7 @@ use crate::status::FieldError;
 
 const EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
 
-/// The scheduling rules in the pod spec at `path`.
+/// Validates the scheduling constraints of the pod spec at `path`.
 pub fn rules(spec: &Value, path: &str, errors: &mut Errors) {
     tolerations(&spec["tolerations"], &format!("{path}.tolerations"), errors);
     let affinity = &spec["affinity"];
@@ -93,7 +93,7 @@ fn toleration(toleration: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// A NodeSelector at `path`, which has to have a term.
+/// Validates a NodeSelector, which must have at least one term.
 pub fn node_selector(selector: &Value, path: &str, errors: &mut Errors) {
     let path = format!("{path}.nodeSelectorTerms");
     let terms = items(&selector["nodeSelectorTerms"]);
@@ -274,7 +274,7 @@ fn pod_term(term: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// Labels of the pod's own that narrow a selector.
+/// Validates `matchLabelKeys` and `mismatchLabelKeys`, which add the pod's own labels to a selector.
 fn label_keys(term: &Value, path: &str, errors: &mut Errors) {
     let keys = [
         ("matchLabelKeys[]", FieldFormat::QUALIFIED),
@@ -289,7 +289,7 @@ fn label_keys(term: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// Topology spread constraints.
+/// Validates topology spread constraints.
 pub fn topology_spread(list: &Value, path: &str, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for (index, constraint) in items(list).iter().enumerate() {
@@ -347,7 +347,7 @@ pub fn topology_spread(list: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// Taints of a node.
+/// Validates a node's taints.
 pub fn taints(list: &Value, path: &str, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for (index, taint) in items(list).iter().enumerate() {

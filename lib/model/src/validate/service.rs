@@ -1,4 +1,4 @@
-//! Services.
+//! Service validation.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::{Errors, items, metadata, name, one_of, probe, text};
 use crate::status::FieldError;
 
-/// A day, the longest that a client stays with one endpoint.
+/// Maximum session affinity timeout: one day.
 const AFFINITY_MAX_SECONDS: i64 = 86_400;
 
 pub fn service(spec: &Value, errors: &mut Errors) {
@@ -57,7 +57,7 @@ fn external_name(spec: &Value, errors: &mut Errors) {
             errors.push(FieldError::forbidden(format!("spec.{field}"), detail));
         }
     }
-    // The trailing dot of a full name is allowed.
+    // Allow the trailing dot of a fully qualified name.
     let target = text(spec, "externalName").trim_end_matches('.');
     if target.is_empty() {
         errors.push(FieldError::required("spec.externalName", ""));
@@ -155,7 +155,7 @@ fn addresses(spec: &Value, errors: &mut Errors) {
     }
 }
 
-/// Cluster addresses and their families, as far as they can be judged without the cluster.
+/// Validates `clusterIPs`, `ipFamilies` and `ipFamilyPolicy`, independently of the cluster's configuration.
 pub fn ip_families(spec: &Value, errors: &mut Errors) {
     const LIST: &str = "spec.clusterIPs";
     /// More than two addresses are an error already, and each further error holds a copy of the whole list.
@@ -286,7 +286,7 @@ fn policies(spec: &Value, kind: &str, errors: &mut Errors) {
     }
 }
 
-/// Where a load balancer is reached.
+/// Validates an entry of `status.loadBalancer.ingress`.
 pub fn ingress(point: &Value, path: &str, errors: &mut Errors) {
     if text(point, "ip").is_empty() && !point["ipMode"].is_null() {
         let detail = "may not be specified when `ip` is not set";
@@ -294,7 +294,8 @@ pub fn ingress(point: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// Cluster addresses do not change, except to or from ExternalName: a second one comes and goes.
+/// Validates a Service update. Cluster IPs are immutable except for changes to or from ExternalName, but a secondary IP
+/// may be added or removed.
 pub fn update(new: &Value, old: &Value, errors: &mut Errors) {
     let (new, old) = (&new["spec"], &old["spec"]);
     if text(old, "type") == "ExternalName" || text(new, "type") == "ExternalName" {
@@ -328,7 +329,7 @@ pub fn update(new: &Value, old: &Value, errors: &mut Errors) {
         }
     };
     keep("clusterIPs", "primary clusterIP can not be unset");
-    // Those of a headless one say what its endpoints are, and hold no address.
+    // A headless Service has no allocated IPs, so its IP families may change.
     if text(old, "clusterIP") != "None" && text(new, "clusterIP") != "None" {
         keep("ipFamilies", "primary ipFamily can not be unset");
     }

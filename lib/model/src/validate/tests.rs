@@ -1,4 +1,5 @@
-//! What the parts of a status say of each other: each fault is refused by its field, unless it was stored already.
+//! Tests for cross-field status validation: each error is reported on its field, unless the stored object already has
+//! it.
 
 use serde_json::{Value, json};
 

@@ -1,4 +1,4 @@
-//! Volumes of a pod.
+//! Validation of a pod's volumes.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,7 @@ use super::{Errors, claim, items, name, one_of, text};
 use crate::quantity::Quantity;
 use crate::status::FieldError;
 
-/// Fields of a pod that a file of a downward API volume can show.
+/// Pod fields that a downward API volume can reference.
 const FILE_FIELDS: [&str; 5] = [
     "metadata.annotations",
     "metadata.labels",
@@ -19,9 +19,9 @@ const FILE_FIELDS: [&str; 5] = [
     "metadata.uid",
 ];
 
-/// Permission bits: 0777.
+/// Maximum file mode.
 const MAX_MODE: i64 = 0o777;
-/// Of a storage driver's name.
+/// Maximum length of a CSI driver name.
 const DRIVER_MAX_BYTES: usize = 63;
 
 /// Checks all volumes and returns their names.
@@ -109,7 +109,7 @@ fn source(volume: &Value, path: &str, errors: &mut Errors) {
             }
         }
         "image" => {
-            // A template may leave it to whoever makes its pods.
+            // The reference is required only in a pod. A template may leave it to be set when the pod is created.
             if path.starts_with("spec.volumes") {
                 required(source, &path, "reference", errors);
             }
@@ -139,7 +139,7 @@ fn mode(value: &Value, path: &str, field: &str, errors: &mut Errors) {
     }
 }
 
-/// The `path` of a source, which is there and leads nowhere else.
+/// Checks that a source's `path` is set and has no `..` segment.
 pub fn absolute_path(source: &Value, path: &str, errors: &mut Errors) {
     let given = text(source, "path");
     if given.is_empty() {
@@ -182,7 +182,7 @@ pub fn nfs(source: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// The name of a storage driver, in whatever case.
+/// Validates a CSI driver name, ignoring case.
 pub fn driver(source: &Value, path: &str, field: &str, errors: &mut Errors) {
     let driver = text(source, field);
     let path = format!("{path}.{field}");
@@ -198,7 +198,7 @@ pub fn driver(source: &Value, path: &str, field: &str, errors: &mut Errors) {
     }
 }
 
-/// What a PersistentVolume says of a driver's volume.
+/// Validates the `csi` source of a PersistentVolume.
 pub fn csi(source: &Value, path: &str, errors: &mut Errors) {
     driver(source, path, "driver", errors);
     required(source, path, "volumeHandle", errors);
@@ -227,7 +227,7 @@ fn key_paths(list: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// A file inside a volume: a relative path, never upward.
+/// Validates the path of a file in a volume, which must be relative and must not escape it.
 fn file_path(item: &Value, path: &str, errors: &mut Errors) {
     required(item, path, "path", errors);
     let given = text(item, "path");
@@ -276,7 +276,7 @@ fn downward(source: &Value, path: &str, errors: &mut Errors) {
 }
 
 fn projected(source: &Value, path: &str, errors: &mut Errors) {
-    /// Ten minutes, as for any token.
+    /// Minimum token lifetime: ten minutes, as for a TokenRequest.
     const TOKEN_MIN_SECONDS: i64 = 600;
     let mut files: BTreeSet<String> = BTreeSet::new();
     for (index, projection) in items(&source["sources"]).iter().enumerate() {

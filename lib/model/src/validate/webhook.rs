@@ -1,4 +1,4 @@
-//! How the server reaches a webhook: by an address, or through a service of the cluster.
+//! Validation of a webhook's `clientConfig`: a URL or a Service reference.
 
 use base64::Engine;
 use serde_json::Value;
@@ -9,7 +9,7 @@ use crate::status::FieldError;
 
 const URL_FORMAT_HINT: &str = "; desired format: https://host[/path]";
 
-/// Faults of a client's configuration, of which `path` is the place.
+/// Validates the client configuration at `path`.
 pub(crate) fn client(config: &Value, path: &str, errors: &mut Errors) {
     match (
         config.get("url").and_then(Value::as_str),
@@ -24,7 +24,7 @@ pub(crate) fn client(config: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// Whether a bundle of certificates has at least one, as text in base64 around text in base64.
+/// Returns true if a base64-encoded CA bundle contains at least one PEM certificate.
 pub fn is_bundle(bundle: &str) -> bool {
     let engine = &base64::engine::general_purpose::STANDARD;
     let text = engine
@@ -38,7 +38,7 @@ pub fn is_bundle(bundle: &str) -> bool {
             .decode(block.split_whitespace().collect::<String>())
             .ok()
     });
-    // Every certificate is a sequence.
+    // A DER certificate starts with the ASN.1 SEQUENCE tag.
     block.is_some_and(|block| block.first() == Some(&0x30))
 }
 

@@ -1,11 +1,11 @@
-//! What kinds that keep pods of a template have in common.
+//! Validation shared by workload kinds that create pods from a template.
 
 use serde_json::{Value, json};
 
 use super::{Errors, metadata, not_negative, pod, text};
 use crate::status::FieldError;
 
-/// What workloads have before anyone writes them, and nobody owns.
+/// Returns the empty workload object, whose fields no field manager owns.
 pub(crate) fn empty_object() -> Value {
     json!({
         "metadata": {},
@@ -14,7 +14,7 @@ pub(crate) fn empty_object() -> Value {
     })
 }
 
-/// The label selector of a workload, which must select something.
+/// Validates a workload's label selector, which must not be empty.
 pub fn selector(spec: &Value, noun: &str, errors: &mut Errors) {
     let selector = &spec["selector"];
     if selector.is_null() {
@@ -37,14 +37,15 @@ pub fn selector(spec: &Value, noun: &str, errors: &mut Errors) {
     }
 }
 
-/// The template of a workload whose selector is a LabelSelector.
+/// Validates the pod template of a workload that has a LabelSelector.
 pub fn template(spec: &Value, errors: &mut Errors) {
     let selector = &spec["selector"];
     let selected = |labels: &Value| !selector.is_null() && selects(selector, labels);
     template_for(spec, selected, errors);
 }
 
-/// The template of a workload that has to select it, and whose pods never end.
+/// Validates the pod template of a long-running workload. The selector must match it, and its restart policy must be
+/// `Always`.
 pub fn template_for(spec: &Value, selected: impl Fn(&Value) -> bool, errors: &mut Errors) {
     if !spec["template"].is_null() {
         selects_template(spec, selected, errors);
@@ -68,7 +69,7 @@ pub fn template_for(spec: &Value, selected: impl Fn(&Value) -> bool, errors: &mu
     }
 }
 
-/// The template that stands in what is at `path` (empty: in the object itself), whoever selects it.
+/// Validates the `template` field below `path`, regardless of any selector. An empty `path` means the object itself.
 pub fn template_of(spec: &Value, path: &str, errors: &mut Errors) {
     let (template, path) = (&spec["template"], format!("{path}.template"));
     let path = path.trim_start_matches('.').to_owned();
@@ -97,7 +98,7 @@ pub fn template_of(spec: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// Complains where a workload's LabelSelector does not select its own template.
+/// Reports an error if a workload's LabelSelector does not match its template.
 pub fn selected(spec: &Value, errors: &mut Errors) {
     let selector = &spec["selector"];
     selects_template(spec, |labels| selects(selector, labels), errors);
@@ -120,7 +121,7 @@ fn selects_template(spec: &Value, selected: impl Fn(&Value) -> bool, errors: &mu
     }
 }
 
-/// Whether labels have every one of those wanted, both as JSON.
+/// Returns true if `labels` contains all the `wanted` labels.
 pub fn has_labels(wanted: &Value, labels: &Value) -> bool {
     wanted
         .as_object()
@@ -129,7 +130,7 @@ pub fn has_labels(wanted: &Value, labels: &Value) -> bool {
         .all(|(key, value)| labels[key.as_str()] == *value)
 }
 
-/// Whether a LabelSelector matches the labels, both as JSON.
+/// Returns true if a LabelSelector matches the labels.
 pub fn selects(selector: &Value, labels: &Value) -> bool {
     has_labels(&selector["matchLabels"], labels)
         && super::items(&selector["matchExpressions"])
@@ -147,7 +148,7 @@ pub fn selects(selector: &Value, labels: &Value) -> bool {
             })
 }
 
-/// Counts in a workload's status.
+/// Validates the replica counts in a workload's status.
 pub fn status(status: &Value, errors: &mut Errors) {
     let numbers = [
         "replicas",

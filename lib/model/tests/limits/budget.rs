@@ -17,7 +17,8 @@ struct Counting;
 #[global_allocator]
 static ALLOCATOR: Counting = Counting;
 
-/// A regression that allocates without bound aborts the test program instead of exhausting the machine.
+/// Allocation limit at which the test process aborts, so that an unbounded allocation cannot exhaust the machine's
+/// memory.
 const ABORT_BYTES: isize = 2 << 30;
 
 // SAFETY: all memory comes from the system allocator and goes back to it.
@@ -68,7 +69,7 @@ static UNIT: LazyLock<Duration> = LazyLock::new(|| {
     time.max(Duration::from_millis(50))
 });
 
-/// Runs `work`, and fails if it takes more than so many units of CPU time or MiB of memory.
+/// Runs `work`, and fails if it takes more than `units` times [`UNIT`] of CPU time or more than `mebibytes` of memory.
 #[track_caller]
 pub fn capped<T>(units: u32, mebibytes: isize, work: impl FnOnce() -> T) -> T {
     let cap = *UNIT * units;

@@ -1,4 +1,4 @@
-//! YAML, JSON, protobuf, selectors and quantities.
+//! Resource limit tests for YAML, JSON, protobuf, selectors and quantities.
 
 use serde_json::json;
 use trireme_model::complexity::{

@@ -1,4 +1,4 @@
-//! CEL, regular expressions, JSONPath and structural schemas.
+//! Resource limit tests for CEL, regular expressions, JSONPath and structural schemas.
 
 use serde_json::json;
 use trireme_model::kinds::{self, Kinds};
@@ -77,7 +77,7 @@ fn a_policy_compiles_each_variable_a_constant_number_of_times() {
     );
 }
 
-/// Returns the errors of `spec` against a schema.
+/// Validates `spec` against a schema and returns the errors.
 #[track_caller]
 fn check(schema: Value, spec: Value, old: Option<Value>) -> Vec<FieldError> {
     let schema = Structural::read(&json!({"type": "object", "properties": {"spec": schema}}));
@@ -93,7 +93,7 @@ fn check(schema: Value, spec: Value, old: Option<Value>) -> Vec<FieldError> {
 fn cel_evaluation_is_metered() {
     let strings = |rule: &str| json!({"type": "array", "items": {"type": "string"}, "x-kubernetes-validations": [{"rule": rule}]});
     let cubic = "self.all(a, self.all(b, self.all(c, true)))";
-    // Kubernetes' cost sees only the length of a pattern, not what compiling it takes.
+    // The Kubernetes cost model counts only a pattern's length, not the cost of compiling it.
     let compiling = "self.all(pattern, !'a'.matches(pattern))";
     for (rule, item) in [(cubic, "a"), (compiling, "(b{100}){100}")] {
         assert_eq!(check(strings(rule), list(10, |_| json!(item)), None), []);

@@ -1,4 +1,4 @@
-//! Every parser and evaluator of user input, at its limit and past it, with a cap on CPU time and memory.
+//! Tests every parser and evaluator of user input at and beyond its limits, with caps on CPU time and memory.
 
 mod budget;
 mod documents;
@@ -9,7 +9,7 @@ mod validation;
 use trireme_model::Value;
 use trireme_model::status::Status;
 
-/// The size of the largest request.
+/// Maximum size of a request body.
 const MAX_BODY_BYTES: usize = 3 * 512 * 1024;
 
 #[track_caller]
@@ -24,7 +24,7 @@ fn list(count: usize, item: impl Fn(usize) -> Value) -> Value {
     (0..count).map(item).collect()
 }
 
-/// Returns `{"a": {"a": ... inner}}` with so many levels around `inner`.
+/// Returns `inner` wrapped in `levels` nested objects: `{"a": {"a": ... inner}}`.
 fn nested(levels: usize, inner: Value) -> Value {
     (0..levels).fold(inner, |value, _| Value::from_iter([("a", value)]))
 }

@@ -1,4 +1,4 @@
-//! JSON Patch, merge patch, strategic merge patch, server-side apply and `managedFields`.
+//! Resource limit tests for JSON patch, merge patch, strategic merge patch, server-side apply and `managedFields`.
 
 use serde_json::json;
 use trireme_model::kinds::{CONFIG_MAP, POD};

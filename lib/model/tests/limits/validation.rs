@@ -1,4 +1,4 @@
-//! Defaulting and validation of built-in kinds take linear time in the length of every list.
+//! Tests that defaulting and validation of built-in kinds take linear time in the length of every list.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -72,7 +72,7 @@ fn lists_that_refer_to_each_other_take_linear_time() {
 
 type Path = Vec<&'static Field>;
 
-/// Finds a path to each list of a type that has not been visited.
+/// Collects the path of every list field reachable from a type, visiting each type once.
 fn find_lists(index: usize, path: &Path, visited: &mut BTreeSet<usize>, lists: &mut Vec<Path>) {
     if !visited.insert(index) {
         return;
@@ -88,7 +88,7 @@ fn find_lists(index: usize, path: &Path, visited: &mut BTreeSet<usize>, lists: &
     }
 }
 
-/// Returns a small item that differs from those with other numbers.
+/// Returns a small list item that is unique for each `number`.
 fn item(shape: Shape, number: usize) -> Value {
     match shape {
         Shape::Struct(index) => {
@@ -145,7 +145,7 @@ fn validation_takes_linear_time_in_the_length_of_every_list() {
         }
         for path in lists {
             count += 1;
-            // Linear cost grows 16-fold and quadratic cost 256-fold. Noise does not repeat itself five times.
+            // Linear cost grows 16-fold and quadratic cost 256-fold. Five slow runs are required, to rule out noise.
             let is_slow = |_| {
                 cost(kind, &path, LONG) > cost(kind, &path, SHORT) * 48 + Duration::from_millis(10)
             };

@@ -1,23 +1,24 @@
-//! How often values of each magnitude occurred: the part of `base2histogram` that openraft uses.
+//! Minimal replacement for `base2histogram`: the subset that openraft uses.
 //!
-//! openraft counts its batches in histograms of that crate, which fills tables for sixteen widths of
-//! buckets at the first use, 26 MB in every server, of which one is looked into. Here a bucket is
-//! computed: a power of two is divided in four, as in that one. What comes in are values, what goes
-//! out are percentiles to within a quarter of the value. Deliberately not here: windows of time,
-//! other widths, charts drawn in text; openraft's feature `runtime-stats`, which wants those, is off.
+//! openraft records its batch sizes in these histograms. On first use, the original crate fills lookup tables for
+//! sixteen bucket widths, 26 MB in every server, although only one is used. This version computes the bucket instead,
+//! with four buckets per power of two as in that table, so percentiles are accurate to within 25 %.
+//!
+//! Time windows, other bucket widths and ASCII charts are omitted. Only openraft's `runtime-stats` feature needs them,
+//! and it is disabled.
 
 #![forbid(unsafe_code)]
 
 use std::fmt;
 use std::marker::PhantomData;
 
-/// Bits of a value behind its first that tell its bucket.
+/// Number of bits after a value's leading bit that select its bucket.
 const DETAIL_BITS: u32 = 2;
 const DETAIL: u64 = 1 << DETAIL_BITS;
-/// Of the greatest value, and one: every magnitude has four, the smallest values one each.
+/// Number of buckets: four per power of two, and one for each of the smallest values.
 const BUCKETS: usize = ((u64::BITS - DETAIL_BITS + 1) as usize) << DETAIL_BITS;
 
-/// Counts of values by bucket. `T` is what the original keeps beside its windows of time.
+/// Counts of values by bucket. `T` is unused; in the original it is the metadata of a time window.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Histogram<T = ()> {
     counts: Vec<u64>,
@@ -31,19 +32,19 @@ impl<T> Default for Histogram<T> {
     }
 }
 
-/// The bucket that a value falls into.
+/// Returns the index of a value's bucket.
 fn bucket(value: u64) -> usize {
     let magnitude = value.checked_ilog2().unwrap_or(0);
     let index = match magnitude.checked_sub(DETAIL_BITS) {
-        // Values that have no more bits than the detail are their own buckets.
+        // Each of the smallest values has its own bucket.
         None => value,
         Some(shift) => (u64::from(shift) << DETAIL_BITS) + (value >> shift),
     };
-    // Less than BUCKETS, by the greatest value's.
+    // The index is below `BUCKETS`, even for `u64::MAX`.
     index as usize
 }
 
-/// The least value that falls into a bucket.
+/// Returns the smallest value in a bucket.
 fn lower_bound(bucket: usize) -> u64 {
     let bucket = bucket as u64;
     match (bucket >> DETAIL_BITS).checked_sub(1) {
@@ -71,13 +72,13 @@ impl<T> Histogram<T> {
         self.samples += count;
     }
 
-    /// Values recorded.
+    /// Returns the number of recorded values.
     pub fn total(&self) -> u64 {
         self.samples
     }
 
-    /// The least value of the bucket that holds the value at this share (0 to 1) of all, in ascending
-    /// order; 0 when there are none.
+    /// Returns the lower bound of the bucket that contains the quantile `share` (0 to 1), or 0 if the histogram is
+    /// empty.
     pub fn percentile(&self, share: f64) -> u64 {
         let rank = ((self.samples as f64 * share).ceil() as u64).max(1);
         let mut seen = 0;
@@ -105,7 +106,7 @@ impl<T> Histogram<T> {
     }
 }
 
-/// The usual percentiles of a histogram, each to within a bucket.
+/// Common percentiles of a histogram, each accurate to one bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PercentileStats {
     pub samples: u64,
@@ -139,7 +140,7 @@ impl fmt::Display for PercentileStats {
     }
 }
 
-/// Named histograms, told as a line of percentiles each.
+/// Named histograms, displayed as one line of percentiles each.
 #[derive(Clone, Debug)]
 pub struct AsciiChart<T = ()> {
     series: Vec<(String, Histogram<T>)>,
@@ -156,9 +157,9 @@ impl<T> AsciiChart<T> {
         Self { series: Vec::new() }
     }
 
-    /// The chart with one more histogram.
+    /// Adds a histogram to the chart.
     #[must_use]
-    // The original's name.
+    // The name must match the original crate's.
     #[allow(clippy::should_implement_trait)]
     pub fn add(mut self, name: &str, histogram: Histogram<T>) -> Self {
         self.series.push((name.to_owned(), histogram));

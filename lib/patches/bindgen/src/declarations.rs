@@ -1,4 +1,4 @@
-//! Reads declarations of C and writes those of Rust.
+//! Translates C declarations to Rust.
 
 use std::fmt::Write as _;
 
@@ -6,7 +6,7 @@ use crate::tokens::{Token, tokens};
 
 type ParseResult<T> = Result<T, String>;
 
-/// The declarations of a header.
+/// Translates all declarations in a C header.
 pub fn translate(header: &str) -> ParseResult<String> {
     let mut parser = Parser {
         tokens: tokens(header),
@@ -31,7 +31,7 @@ struct Parser<'a> {
 }
 
 impl<'a> Parser<'a> {
-    /// `typedef struct name name;`
+    /// Translates an opaque struct: `typedef struct name name;`.
     fn opaque(&mut self) -> ParseResult<String> {
         self.expect_token("struct")?;
         let name = self.identifier()?;
@@ -42,7 +42,7 @@ impl<'a> Parser<'a> {
         ))
     }
 
-    /// `enum { first = 0, second };`
+    /// Translates an anonymous enum: `enum { first = 0, second };`.
     fn constants(&mut self) -> ParseResult<String> {
         let mut output = String::new();
         let mut value: u32 = 0;
@@ -64,7 +64,8 @@ impl<'a> Parser<'a> {
         Ok(output)
     }
 
-    /// `extern MACRO type name(parameters);`, where the macro says how Windows finds it. Some lack both.
+    /// Translates a function: `extern MACRO type name(parameters);`. The macro is for Windows DLL linkage; some
+    /// declarations have neither it nor `extern`.
     fn function(&mut self) -> ParseResult<String> {
         self.consume_if("extern");
         if self
@@ -83,7 +84,7 @@ impl<'a> Parser<'a> {
         ))
     }
 
-    /// `(type, type name, type (*name)(parameters))`
+    /// Translates a parameter list: `(type, type name, type (*name)(parameters))`.
     fn parameters(&mut self) -> ParseResult<String> {
         self.expect_token("(")?;
         let mut output = Vec::new();
@@ -109,7 +110,7 @@ impl<'a> Parser<'a> {
                 kind = format!("{} {kind}", pointer(constant));
             }
             if kind == VOID {
-                // No parameters, which only stands alone.
+                // `void` means no parameters, and is only valid on its own.
                 self.expect_token(")")?;
                 return if output.is_empty() {
                     Ok(String::new())
@@ -125,7 +126,7 @@ impl<'a> Parser<'a> {
         }
     }
 
-    /// `const char* const*`: what is constant stands before the star that points to it.
+    /// Translates a type such as `const char* const*`. Each `const` qualifies the pointee of the following `*`.
     fn parse_type(&mut self) -> ParseResult<RustType> {
         let mut constant = self.consume_if("const");
         let unsigned = self.consume_if("unsigned");
@@ -188,7 +189,7 @@ impl<'a> Parser<'a> {
         }
     }
 
-    /// About what was read last.
+    /// Returns an error message about the last token that was read.
     fn unexpected(&self) -> String {
         match self.tokens.get(self.next.saturating_sub(1)) {
             Some(token) => format!("line {}: {:?} is not supported", token.line, token.text),
@@ -197,7 +198,7 @@ impl<'a> Parser<'a> {
     }
 }
 
-/// A type as Rust writes it, and whether its value is constant, which Rust only says of what is pointed to.
+/// A type in Rust syntax, and whether it is `const` in C. Rust only expresses that for pointees.
 struct RustType {
     name: String,
     constant: bool,

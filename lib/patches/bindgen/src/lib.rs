@@ -1,10 +1,11 @@
-//! Rust declarations of RocksDB's C header: the part of `bindgen` that librocksdb-sys uses.
+//! Minimal replacement for `bindgen`: the subset that librocksdb-sys uses to generate bindings for RocksDB's C header.
 //!
-//! The original reads any C, by way of libclang, which has to be installed, and brings thirty crates that nothing else
-//! here needs. This header has four kinds of declaration: opaque structs, enums without a name, functions, and functions
-//! as parameters. What comes in is the header that is installed, what goes out are the original's declarations of it.
-//! Anything else is refused with its line: a guess would be undefined behaviour. Deliberately not here: structs with
-//! fields, macros, other headers.
+//! The original parses arbitrary C with libclang, which must be installed, and pulls in thirty crates that nothing else
+//! needs. This header has only four kinds of declaration: opaque structs, anonymous enums, functions and function
+//! pointer parameters. For the installed header, the output declares the same items as the original's.
+//!
+//! Anything else is rejected with its line number, because a wrong guess would cause undefined behaviour. Structs with
+//! fields, macros and other headers are not supported.
 
 #![forbid(unsafe_code)]
 
@@ -14,7 +15,8 @@ mod tokens;
 use std::io;
 use std::path::Path;
 
-/// What is to be read. Beside the header, everything that can be set is already as librocksdb-sys wants it.
+/// Configures the generator. Only the header path has an effect; all other options are fixed to the values that
+/// librocksdb-sys sets.
 #[derive(Default)]
 pub struct Builder {
     header: String,
@@ -26,22 +28,22 @@ impl Builder {
         self
     }
 
-    /// Types are never written with `Debug`.
+    /// No-op: types never derive `Debug`.
     pub fn derive_debug(self, _: bool) -> Builder {
         self
     }
 
-    /// Types of other headers are never written.
+    /// No-op: types from other headers are never generated.
     pub fn blocklist_type(self, _: impl AsRef<str>) -> Builder {
         self
     }
 
-    /// C's types are always those of crate `libc`.
+    /// No-op: C types always come from the `libc` crate.
     pub fn ctypes_prefix(self, _: impl Into<String>) -> Builder {
         self
     }
 
-    /// It always is.
+    /// No-op: `size_t` is always `usize`.
     pub fn size_t_is_usize(self, _: bool) -> Builder {
         self
     }
@@ -57,11 +59,11 @@ impl Builder {
     }
 }
 
-/// Why there are no declarations.
+/// An error in reading or translating the header.
 #[derive(Clone, Debug)]
 pub struct BindgenError(#[allow(dead_code, reason = "only read through Debug")] String);
 
-/// The declarations, as Rust.
+/// The generated Rust source.
 pub struct Bindings(String);
 
 impl Bindings {

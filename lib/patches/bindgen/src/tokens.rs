@@ -1,13 +1,13 @@
-//! C without comments and preprocessor, cut into words and signs.
+//! Tokenizer for C headers. It skips comments and preprocessor directives.
 
-/// A word or a sign, and its line, counted from one.
+/// An identifier, number or punctuation character, with its 1-based line number.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Token<'a> {
     pub text: &'a str,
     pub line: usize,
 }
 
-/// What C sees of a header. What only C++ sees is left out, macros and included headers are not followed.
+/// Tokenizes a header. `#ifdef __cplusplus` sections are skipped; macros and includes are not expanded.
 pub fn tokens(text: &str) -> Vec<Token<'_>> {
     let mut found = Vec::new();
     let mut rest = text;

@@ -1,18 +1,18 @@
-//! Options, results, slices and sets as text: the part of `display-more` that openraft uses.
+//! Minimal replacement for `display-more`: the `Display` adapters for options, results, slices and sets that openraft
+//! uses.
 //!
-//! The original also writes times, and for that brings the rules of every time zone. What comes in are references, what
-//! goes out is the original's text. Deliberately not here: times, and other braces, separators and ellipses than the
-//! usual ones.
+//! The original also formats times, and pulls in the whole time zone database for that. The output here is identical to
+//! the original's. Times and custom braces, separators and ellipses are not supported.
 
 #![forbid(unsafe_code)]
 
 use std::collections::BTreeSet;
 use std::fmt::{self, Display, Formatter};
 
-/// Of a list, so many elements are shown where nothing else is said: the first ones, and the last.
+/// Default number of list elements to display: the first ones and the last.
 const DEFAULT_LIMIT: usize = 5;
 
-/// The value, or `None`.
+/// Displays the value, or `None`.
 pub struct DisplayOption<'a, T>(&'a Option<T>);
 
 impl<T: Display> Display for DisplayOption<'_, T> {
@@ -34,7 +34,7 @@ impl<'a, T: Display> DisplayOptionExt<'a, T> for Option<T> {
     }
 }
 
-/// `Ok(value)` or `Err(error)`.
+/// Displays `Ok(value)` or `Err(error)`.
 pub struct DisplayResult<'a, T, E>(&'a Result<T, E>);
 
 impl<T: Display, E: Display> Display for DisplayResult<'_, T, E> {
@@ -56,7 +56,7 @@ impl<'a, T: Display, E: Display> DisplayResultExt<'a, T, E> for Result<T, E> {
     }
 }
 
-/// `[first,second,..,last]`: at most so many elements.
+/// Displays a list as `[first,second,..,last]`, with at most `limit` elements.
 pub struct DisplayList<'a, C: ?Sized> {
     list: &'a C,
     limit: usize,

@@ -1,15 +1,14 @@
-//! No checkpoints: what libcontainer needs of `rust-criu` to be compiled without it.
+//! Stub for `rust-criu`: lets libcontainer compile without checkpoint support.
 //!
-//! libcontainer can freeze a container to disk by way of CRIU, which nothing in a node's agent asks for. The original speaks
-//! to that program in protobuf, and brings a compiler for it. Here [`Criu::new`] refuses, and so does libcontainer's
-//! `checkpoint`, before it has touched the container. Everything behind that cannot be reached, which the compiler knows:
-//! there is no value of [`Criu`].
+//! libcontainer can checkpoint a container with CRIU, which the node agent never requests. The original crate talks to
+//! CRIU in protobuf and pulls in a protobuf compiler. Here [`Criu::new`] fails, so libcontainer's `checkpoint` fails
+//! before it touches the container. All other methods are statically unreachable, because [`Criu`] is uninhabited.
 
 #![forbid(unsafe_code)]
 
 use std::os::fd::RawFd;
 
-/// Why there is no checkpoint.
+/// The error for any attempt to checkpoint.
 #[derive(Clone, Copy, Debug)]
 pub struct CriuError;
 
@@ -21,16 +20,16 @@ impl std::fmt::Display for CriuError {
 
 impl std::error::Error for CriuError {}
 
-/// What to do with the control groups; nobody reads it.
+/// Cgroup handling mode; unused.
 #[derive(Clone, Copy, Debug)]
 pub enum CgMode {
     DEFAULT,
 }
 
-/// A connection to CRIU, of which there is none.
+/// A connection to CRIU. This type is uninhabited.
 pub enum Criu {}
 
-/// Options of a checkpoint, by their names in libcontainer.
+/// Defines the checkpoint option setters that libcontainer calls.
 macro_rules! options {
     ($($name:ident($($of:ty),*);)*) => {
         impl Criu {
@@ -75,7 +74,7 @@ impl Criu {
     }
 }
 
-/// CRIU's name for a namespace of outside.
+/// Returns CRIU's key for an external namespace.
 pub fn criu_ns_to_key(name: &str) -> String {
     name.to_owned()
 }

@@ -1,11 +1,11 @@
-//! The downward API: a pod's own fields and resources, as text.
+//! Downward API: renders a pod's fields and container resources as strings.
 
 use k8s_openapi::api::core::v1::{Container, ObjectFieldSelector, Pod, ResourceFieldSelector};
 use std::collections::BTreeMap;
 use std::iter;
 use trireme_model::quantity::Quantity;
 
-/// Facts that are not in the pod's object yet.
+/// Downward API values that are not in the Pod object yet.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct DownwardValues {
     pub node_name: String,
@@ -13,13 +13,13 @@ pub(crate) struct DownwardValues {
     pub second_host_ip: Option<String>,
     pub pod_ip: String,
     pub second_pod_ip: Option<String>,
-    /// For limits that are not set: the node's own.
+    /// The node's allocatable amounts, which are the defaults for unset limits.
     pub node_cpu_milli: i128,
     pub node_memory_bytes: i128,
     pub node_storage_bytes: i128,
 }
 
-/// A string as Go's %q prints it, which is how labels are written to files.
+/// Quotes a string like Go's `%q`, the format of labels in downward API files.
 fn quoted(text: &str) -> String {
     let mut out = String::from('"');
     for character in text.chars() {
@@ -47,13 +47,13 @@ fn lines(map: Option<&BTreeMap<String, String>>) -> String {
     made.join("\n")
 }
 
-/// Addresses of both families, as far as there are any.
+/// Joins the primary and, if present, the secondary IP address with a comma.
 fn list(ip: &str, second: &Option<String>) -> String {
     let all = iter::once(ip).chain(second.as_deref());
     all.collect::<Vec<_>>().join(",")
 }
 
-/// The field's value; an error names a field that there is not.
+/// Returns the value of the selected field, or an error if the field path is unsupported.
 pub(crate) fn field(
     pod: &Pod,
     facts: &DownwardValues,
@@ -96,7 +96,7 @@ pub(crate) fn field(
     }
 }
 
-/// The resource's value, divided and rounded up.
+/// Returns the selected resource request or limit, divided by the divisor and rounded up.
 pub(crate) fn resource(
     containers: &[Container],
     own: Option<&str>,

@@ -1,11 +1,11 @@
-//! Events about pods, their claims and the node, as the kubelet writes them.
+//! Event recorder for pods, PVCs, Services and the node, in the kubelet's format.
 
 use k8s_openapi::api::core::v1::{Pod, Service};
 use serde_json::{Value, json};
 use trireme_client::{Client, Event, EventWriter};
 use trireme_node_lifecycle::{EventRecord, EventType, field_path};
 
-/// Hands events to the task that writes them.
+/// Queues events for the task that writes them to the API server.
 #[derive(Clone)]
 pub(crate) struct EventRecorder {
     recorder: trireme_client::EventRecorder,
@@ -46,7 +46,7 @@ impl EventRecorder {
     }
 
     pub fn node(&self, name: &str, event_type: EventType, reason: &str, message: String) {
-        // Nodes' events name the node in place of a uid, as the kubelet's do.
+        // Like the kubelet, use the node name as the UID in node events.
         let regarding = json!({"kind": "Node", "name": name, "uid": name});
         self.record(regarding, event_type, reason.to_owned(), message);
     }

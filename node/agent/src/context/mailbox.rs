@@ -8,46 +8,46 @@ use trireme_container::PodSandbox;
 use trireme_network::Addresses;
 use trireme_node_lifecycle::Report;
 
-/// What a worker is told.
+/// A message to a pod worker.
 pub(crate) enum PodMessage {
-    /// The pod as the API has it now.
+    /// The latest Pod object from the API server.
     Pod(Arc<Pod>),
-    /// The API has it no more.
+    /// The pod was deleted from the API server.
     Deleted,
-    /// A ConfigMap or Secret that it refers to changed.
+    /// A ConfigMap or Secret that the pod references changed.
     ReferenceChanged,
-    /// Its namespace's label for the mesh changed, or how far the node's proxy serves it.
+    /// The mesh label of the pod's namespace, or the pod's enrollment state in the node proxy, changed.
     MeshChanged,
-    /// Something that was begun came to this.
+    /// The result of an asynchronous action.
     Report(Box<Report>),
-    /// About the mirror of a static pod.
+    /// A watch event for the mirror pod of this static pod.
     Mirror(MirrorEvent),
-    /// Its namespaces are ready.
+    /// The pod sandbox has been created.
     Sandboxed(Box<Sandboxed>),
-    /// The contents of its volumes are up to date, or not.
+    /// The result of refreshing the pod's volume contents.
     Refreshed(Result<(), Vec<String>>),
 }
 
 impl PodMessage {
-    /// Boxed, as every worker has room for many.
+    /// Wraps a report in a box, to keep the many slots of every worker's channel small.
     pub fn report(report: Report) -> PodMessage {
         PodMessage::Report(Box::new(report))
     }
 }
 
-/// What was heard of a mirror.
+/// A watch event for a mirror pod.
 #[derive(Clone)]
 pub(crate) enum MirrorEvent {
     Present(Arc<Value>),
-    /// The one with this uid is gone.
+    /// The mirror pod with this UID was deleted.
     Deleted(String),
 }
 
-/// A pod's namespaces as they exist.
+/// A created pod sandbox with its network namespace and IP addresses.
 #[derive(Clone, Debug)]
 pub(crate) struct Sandboxed {
     pub sandbox: Arc<PodSandbox>,
-    /// None under hostNetwork.
+    /// `None` for `hostNetwork` pods.
     pub netns: Option<PathBuf>,
     pub addresses: Addresses,
 }

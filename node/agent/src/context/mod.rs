@@ -21,7 +21,7 @@ pub(crate) struct NodeContext {
     pub config: AgentConfig,
     pub client: Client,
     pub events: EventRecorder,
-    /// This node's own object.
+    /// This node's Node object.
     pub node: watch::Receiver<Option<Arc<Node>>>,
     /// Requests an immediate update of the node status.
     pub node_changed: Notify,

@@ -1,4 +1,5 @@
-//! ConfigMaps and Secrets that pods of this node refer to: watched while somebody does.
+//! Watch-based cache of the ConfigMaps and Secrets that this node's pods reference. An object is watched while at least
+//! one pod references it.
 
 use k8s_openapi::api::core::v1::{Container, Pod, Volume};
 use serde_json::Value;
@@ -10,12 +11,12 @@ use tokio::task::JoinHandle;
 use trireme_client::{Change, Client, Informer, InformerOptions};
 use trireme_model::kinds;
 
-/// Changes waiting to be handed to pods; beyond it the watches wait.
+/// Capacity of the change notification channel. Watches block when it is full.
 const CHANGE_CHANNEL_CAPACITY: usize = 256;
-/// How long the first list of an object may take before the API is asked for it apart.
+/// Time to wait for a watch's initial list before falling back to a direct GET.
 const INITIAL_LIST_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What kind of object.
+/// The kind of a referenced object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ReferenceKind {
     ConfigMap,
@@ -23,7 +24,7 @@ pub(crate) enum ReferenceKind {
 }
 
 impl ReferenceKind {
-    /// As messages name it.
+    /// Returns the kind's name as used in messages.
     pub fn title(self) -> &'static str {
         match self {
             ReferenceKind::ConfigMap => "configmap",
@@ -39,7 +40,7 @@ impl ReferenceKind {
     }
 }
 
-/// One object.
+/// Identifies a ConfigMap or Secret.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Reference {
     pub kind: ReferenceKind,
@@ -47,7 +48,7 @@ pub(crate) struct Reference {
     pub name: String,
 }
 
-/// None: not known yet. Some(None): it does not exist.
+/// Cached state of an object: `None` until the initial list completes, `Some(None)` if the object does not exist.
 type CachedObject = Option<Option<Arc<Value>>>;
 
 struct Entry {
@@ -62,7 +63,7 @@ impl Drop for Entry {
     }
 }
 
-/// The objects that are referred to.
+/// Cache of referenced ConfigMaps and Secrets.
 pub(crate) struct ObjectCache {
     client: Client,
     entries: Mutex<BTreeMap<Reference, Entry>>,
@@ -70,7 +71,7 @@ pub(crate) struct ObjectCache {
 }
 
 impl ObjectCache {
-    /// Changes of objects come out of the channel.
+    /// Returns the cache and a channel that reports changed objects.
     pub fn new(client: Client) -> (Self, mpsc::Receiver<Reference>) {
         let (changes, receiver) = mpsc::channel(CHANGE_CHANNEL_CAPACITY);
         let references = ObjectCache {
@@ -82,13 +83,13 @@ impl ObjectCache {
     }
 
     fn entries(&self) -> MutexGuard<'_, BTreeMap<Reference, Entry>> {
-        // A panic while holding it leaves the map as it was.
+        // Ignore poisoning: a panic under the lock leaves the map consistent.
         self.entries
             .lock()
             .unwrap_or_else(|poison| poison.into_inner())
     }
 
-    /// Says what a pod refers to from now on; an empty set when it is gone.
+    /// Replaces the set of objects that a pod references. Pass an empty set when the pod is deleted.
     pub fn set_references(&self, uid: &str, wanted: &BTreeSet<Reference>) {
         let mut entries = self.entries();
         entries.retain(|reference, entry| {
@@ -105,7 +106,7 @@ impl ObjectCache {
         }
     }
 
-    /// Pods that refer to an object.
+    /// Returns the UIDs of the pods that reference an object.
     pub fn referencing_pods(&self, reference: &Reference) -> Vec<String> {
         self.entries()
             .get(reference)
@@ -128,7 +129,7 @@ impl ObjectCache {
                 let new: CachedObject = match change {
                     Change::Upsert(object) => Some(Some(Arc::new(object))),
                     Change::Delete(_) => Some(None),
-                    // The list is complete: what was not in it does not exist.
+                    // The initial list completed without the object, so it does not exist.
                     Change::Progress { .. } if sender.borrow().is_none() => Some(None),
                     Change::Progress { .. } => continue,
                 };
@@ -145,7 +146,7 @@ impl ObjectCache {
         }
     }
 
-    /// The object; none if it does not exist; an error where that cannot be known.
+    /// Returns the object, `None` if it does not exist, or an error if it cannot be read.
     pub async fn get(&self, reference: &Reference) -> Result<Option<Arc<Value>>, String> {
         let state = self
             .entries()
@@ -157,7 +158,7 @@ impl ObjectCache {
                 tokio::time::timeout(INITIAL_LIST_TIMEOUT, state.wait_for(Option::is_some)).await;
             cached = listed.ok().and_then(|it| it.ok()?.clone());
         }
-        // A watch that says "not there" may be a moment behind; the API's word is asked for.
+        // The watch may lag, so confirm a cache miss with the API server.
         if let Some(Some(object)) = cached {
             return Ok(Some(object));
         }
@@ -177,7 +178,7 @@ impl ObjectCache {
     }
 }
 
-/// Everything a pod refers to.
+/// Returns all ConfigMaps and Secrets that a pod references.
 pub(crate) fn references(pod: &Pod) -> BTreeSet<Reference> {
     let namespace = pod.metadata.namespace.clone().unwrap_or_default();
     let mut found = BTreeSet::new();
@@ -249,7 +250,7 @@ fn volume_references(volume: &Volume, add: &mut impl FnMut(ReferenceKind, &str))
     }
 }
 
-/// A ConfigMap's or Secret's content by key.
+/// Returns the decoded content of a ConfigMap or Secret by key.
 pub(crate) fn content(kind: ReferenceKind, object: &Value) -> BTreeMap<String, Vec<u8>> {
     let mut found = data(kind, object);
     if kind == ReferenceKind::ConfigMap {
@@ -258,7 +259,7 @@ pub(crate) fn content(kind: ReferenceKind, object: &Value) -> BTreeMap<String, V
     found
 }
 
-/// What of an object's content can be an environment variable: all but a ConfigMap's `binaryData`.
+/// Returns the entries that can be used as environment variables: all except a ConfigMap's `binaryData`.
 pub(crate) fn data(kind: ReferenceKind, object: &Value) -> BTreeMap<String, Vec<u8>> {
     let read = match kind {
         ReferenceKind::ConfigMap => |value: &str| value.as_bytes().to_vec(),
@@ -320,7 +321,7 @@ mod tests {
         let map = json!({"data": {"a": "x"}, "binaryData": {"b": "AP8="}});
         assert_eq!(content(ReferenceKind::ConfigMap, &map)["b"], [0, 255]);
         assert_eq!(content(ReferenceKind::ConfigMap, &map)["a"], b"x");
-        // A zero byte in a variable would keep the container from starting.
+        // A NUL byte in an environment variable would prevent the container from starting.
         let variables = data(ReferenceKind::ConfigMap, &map);
         assert_eq!(variables.into_keys().collect::<Vec<_>>(), ["a"]);
     }

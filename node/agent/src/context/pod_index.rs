@@ -7,24 +7,24 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::sync::{mpsc, watch};
 use trireme_node_lifecycle::PodRuntime;
 
-/// What everybody may know of a pod's worker.
+/// Shared handle to a pod worker.
 #[derive(Clone)]
 pub(crate) struct PodHandle {
     pub mailbox: mpsc::Sender<PodMessage>,
     pub snapshot: watch::Receiver<PodSnapshot>,
 }
 
-/// A pod with its state, as its worker last saw both.
+/// A pod and its state, as last published by its worker.
 #[derive(Clone)]
 pub(crate) struct PodSnapshot {
     pub pod: Arc<Pod>,
-    /// With what the node has granted in the place of what it asks for.
+    /// The pod with its allocated resources in place of the requested ones.
     pub allocated: Arc<Pod>,
     pub runtime: Arc<PodRuntime>,
     pub status: Arc<PodStatus>,
 }
 
-/// Workers by pod uid.
+/// Pod workers by pod UID.
 #[derive(Default)]
 pub(crate) struct PodIndex {
     handles: Mutex<BTreeMap<String, PodHandle>>,
@@ -32,7 +32,7 @@ pub(crate) struct PodIndex {
 
 impl PodIndex {
     fn handles(&self) -> MutexGuard<'_, BTreeMap<String, PodHandle>> {
-        // A panic while holding it leaves the map as it was.
+        // Ignore poisoning: a panic under the lock leaves the map consistent.
         self.handles
             .lock()
             .unwrap_or_else(|poison| poison.into_inner())
@@ -46,7 +46,7 @@ impl PodIndex {
         self.handles().values().cloned().collect()
     }
 
-    /// Those that the node has taken and that have not ended.
+    /// Returns the pods that were admitted and have not terminated.
     pub fn admitted(&self) -> Vec<PodSnapshot> {
         let all = self.all().into_iter();
         all.map(|handle| handle.snapshot.borrow().clone())
@@ -56,7 +56,7 @@ impl PodIndex {
             .collect()
     }
 
-    /// The pod of that name; of several the one that is not ending.
+    /// Returns the pod with this name. If there are several, prefers one that is not terminating.
     pub fn find(&self, namespace: &str, name: &str) -> Option<PodSnapshot> {
         let mut found: Option<PodSnapshot> = None;
         for handle in self.all() {

@@ -1,4 +1,4 @@
-//! Tokens of service accounts for projected volumes: asked for, kept, renewed in time.
+//! Service account token manager: requests, caches and renews tokens for projected volumes.
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Pod, ServiceAccountTokenProjection};
@@ -8,14 +8,14 @@ use std::sync::{Mutex, MutexGuard};
 use trireme_client::Client;
 use trireme_model::kinds;
 
-/// A token's life when nothing is said.
+/// Token lifetime if `expirationSeconds` is not set.
 const DEFAULT_TTL_SECONDS: i64 = 3600;
-/// Renewed when this part of its life has passed, in percent: Kubernetes' number.
+/// A token is renewed after this percentage of its lifetime, as in the kubelet.
 const RENEW_PERCENT: i64 = 80;
-/// Nor ever older than this, however long it lives.
+/// A token is renewed at this age at the latest, regardless of its lifetime.
 const MAX_TOKEN_AGE_SECONDS: i64 = 24 * 3600;
 
-/// Pod uid, volume, path.
+/// Pod UID, volume name and path.
 type Key = (String, String, String);
 
 struct Token {
@@ -24,7 +24,7 @@ struct Token {
     expires_at: Timestamp,
 }
 
-/// The tokens of all pods of this node.
+/// Cache of the service account tokens of this node's pods.
 pub(crate) struct Tokens {
     client: Client,
     cache: Mutex<BTreeMap<Key, Token>>,
@@ -39,13 +39,13 @@ impl Tokens {
     }
 
     fn cache(&self) -> MutexGuard<'_, BTreeMap<Key, Token>> {
-        // A panic while holding it leaves the map as it was.
+        // Ignore poisoning: a panic under the lock leaves the map consistent.
         self.cache
             .lock()
             .unwrap_or_else(|poison| poison.into_inner())
     }
 
-    /// A token that is not due to be renewed; while the API is away, one that has not expired.
+    /// Returns a token, renewing it if it is due. If renewal fails, returns the cached token until it expires.
     pub async fn get(
         &self,
         pod: &Pod,
@@ -56,7 +56,7 @@ impl Tokens {
         token.map(|(text, _)| text)
     }
 
-    /// The same, with the time when it is worth nothing any more.
+    /// Like `get`, but also returns the token's expiry time.
     pub async fn get_with_expiry(
         &self,
         pod: &Pod,
@@ -150,7 +150,7 @@ impl Tokens {
         })
     }
 
-    /// When the first of a pod's tokens is due.
+    /// Returns the earliest renewal time among a pod's tokens.
     pub fn next_renewal(&self, uid: &str) -> Option<Timestamp> {
         self.cache()
             .iter()
@@ -159,7 +159,7 @@ impl Tokens {
             .min()
     }
 
-    /// Forgets a pod's tokens.
+    /// Removes a pod's tokens from the cache.
     pub fn remove_pod(&self, uid: &str) {
         self.cache().retain(|(owner, _, _), _| owner != uid);
     }

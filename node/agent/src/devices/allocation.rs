@@ -1,4 +1,4 @@
-//! What a container gets with its devices.
+//! Container edits (environment, mounts, device nodes, hooks) that come with allocated devices.
 
 use crate::host::kubelet_dir;
 use serde::{Deserialize, Serialize};
@@ -7,26 +7,27 @@ use std::path::{Path, PathBuf};
 use trireme_container::{Device, Hook, Mount, MountSource, Propagation};
 use trireme_proto::deviceplugin::ContainerAllocateResponse;
 
-/// As plugins answer; kept with the pod, for every start of the container.
+/// Container edits from a device plugin's `Allocate` response. Checkpointed with the pod and applied at every container
+/// start.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct ContainerEdits {
     pub environment: BTreeMap<String, String>,
     pub mounts: Vec<Mount>,
     pub nodes: Vec<Device>,
-    /// Devices by name, which `cdi` looks up at each start.
+    /// CDI device names, which `cdi` resolves at each start.
     pub named: Vec<String>,
-    /// Of these alone.
+    /// OCI hooks. Only CDI devices supply hooks and supplementary groups.
     pub hooks: Vec<Hook>,
     pub groups: Vec<u32>,
-    /// For the container's record.
+    /// Annotations for the container record.
     pub annotations: BTreeMap<String, String>,
 }
 
 impl ContainerEdits {
-    /// Reads a plugin's answer on the node that keeps its state in `data`.
+    /// Converts a plugin's `Allocate` response. `data` is the node's data directory, used to translate host paths.
     pub fn from_response(response: ContainerAllocateResponse, data: &Path) -> ContainerEdits {
-        // Older plugins name them in annotations.
+        // Older plugins list CDI devices in annotations.
         let lists = response
             .annotations
             .iter()
@@ -65,7 +66,7 @@ impl ContainerEdits {
         }
     }
 
-    /// Adds what another plugin gives the same container. Where both say something of one name or place, the first counts.
+    /// Merges the edits of another plugin for the same container. On a conflicting name or path, the first wins.
     pub fn merge(&mut self, other: &ContainerEdits) {
         for (own, others) in [
             (&mut self.environment, &other.environment),

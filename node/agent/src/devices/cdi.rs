@@ -1,4 +1,5 @@
-//! The Container Device Interface: files of the machine say what a container gets for a name like `example.com/card=first`.
+//! Container Device Interface (CDI): resolves device names such as `example.com/card=first` to container edits, using
+//! the spec files on the host.
 
 use super::ContainerEdits;
 use crate::host::kubelet_dir;
@@ -9,12 +10,12 @@ use std::path::{Path, PathBuf};
 use trireme_container::{Device, Hook, Mount, MountSource, Propagation};
 use trireme_model::schema;
 
-/// Where drivers write such files, and where packages do; the first that knows a device counts.
+/// CDI spec directories, for drivers and for packages. The first directory that defines a device wins.
 pub(crate) const DIRECTORIES: [&str; 2] = ["/var/run/cdi", "/etc/cdi"];
-/// Those of graphics cards, the largest, have tens of kilobytes.
+/// Size limit of a spec file. The largest ones, for GPUs, have tens of kilobytes.
 const FILE_MAX_BYTES: u64 = 4 << 20;
 
-/// What is not named here cannot be given, and keeps the container from starting.
+/// The supported `containerEdits` fields. Any other field prevents the container from starting.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct Edits {
@@ -25,7 +26,7 @@ struct Edits {
     additional_gids: Option<Vec<u32>>,
 }
 
-/// Numbers, owner and mode are those of the host's node.
+/// A device node. Its major and minor numbers, owner and mode are taken from the host's device node.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Node {
@@ -54,7 +55,7 @@ fn read(file: &Path) -> Result<Value, String> {
     Ok(document.map_err(|status| status.message)?.0)
 }
 
-/// Adds what the devices that were given by name stand for, on the node that keeps its state in `data`.
+/// Resolves the CDI device names and adds their container edits. `data` is the node's data directory.
 pub(crate) fn resolve(
     resolved: &mut ContainerEdits,
     directories: &[impl AsRef<Path>],
@@ -100,7 +101,7 @@ pub(crate) fn resolve(
         if let Some((other, ..)) = found.next().filter(|it| it.0.parent() == path.parent()) {
             return Err(failed(format!("also defined in {}", other.display())));
         }
-        // What the file says for all of its devices comes once.
+        // Apply the spec-level edits once per file.
         for owner in used
             .insert(path)
             .then_some(content)
@@ -113,7 +114,7 @@ pub(crate) fn resolve(
     Ok(())
 }
 
-/// Of two that are about one name or place, the later counts.
+/// Applies a `containerEdits` object. On a conflicting name or path, the later edit wins.
 fn apply_edits(resolved: &mut ContainerEdits, edits: &Value, data: &Path) -> Result<(), String> {
     let edits = Option::<Edits>::deserialize(edits).map_err(|error| error.to_string())?;
     let edits = edits.unwrap_or_default();
@@ -171,7 +172,7 @@ fn apply_edits(resolved: &mut ContainerEdits, edits: &Value, data: &Path) -> Res
         }
         resolved.hooks.push(hook);
     }
-    // Root's group is never given.
+    // Never add the root group.
     let groups = edits.additional_gids.into_iter().flatten();
     resolved.groups.extend(groups.filter(|group| *group != 0));
     Ok(())

@@ -1,23 +1,23 @@
-//! gRPC on a socket with one method to call, for clients that say nonsense of where they call.
+//! Minimal single-method gRPC server for device plugin registration.
 //!
-//! A plugin in Go names the socket's path as its requests' authority. HTTP has no such authority, and hyper refuses the
-//! request, as RFC 9113 demands; the kubelet takes it. Here nobody asks what a request's head says: there is one method, and
-//! one socket that it is called at. So heads are passed over unread, and what is left of HTTP/2 (RFC 9113) is little.
+//! Go plugins send the socket path as `:authority`. That is not a valid authority, so hyper rejects the request as RFC
+//! 9113 requires, while the kubelet accepts it. With one method on one socket, the request headers are irrelevant. This
+//! server skips them without decoding and implements the small remainder of HTTP/2.
 
 use std::collections::BTreeMap;
 use std::io;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-/// What a client's connection begins with.
+/// The HTTP/2 client connection preface.
 const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const FRAME_HEADER_BYTES: usize = 9;
-/// A frame's longest payload where nothing else is said.
+/// The default `SETTINGS_MAX_FRAME_SIZE`.
 const PAYLOAD_MAX_BYTES: usize = 16 * 1024;
-/// A message is a few names.
+/// Size limit of a request message, which contains only a few names.
 const MESSAGE_MAX_BYTES: usize = 16 * 1024;
-/// Calls under way on one connection: plugins make one at a time.
+/// Limit on concurrent streams per connection. Plugins make one call at a time.
 const MAX_STREAMS: usize = 16;
-/// Letters of an answer to a call that failed; the whole has to fit into a frame.
+/// Maximum number of characters in an error message, so that the response fits in one frame.
 const MAX_ERROR_CHARS: usize = 2000;
 
 const DATA: u8 = 0;
@@ -45,7 +45,7 @@ fn protocol_error(what: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what)
 }
 
-/// None at the connection's end.
+/// Reads one frame. Returns `None` at the end of the connection.
 async fn read(io: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<Frame>> {
     let mut head = [0; FRAME_HEADER_BYTES];
     match io.read_exact(&mut head).await {
@@ -70,14 +70,14 @@ async fn read(io: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<Frame>> {
 }
 
 fn put(out: &mut Vec<u8>, kind: u8, flags: u8, stream: u32, payload: &[u8]) {
-    // Nothing here is longer than a frame may be.
+    // No payload written here exceeds the maximum frame size.
     let [_, a, b, c] = u32::try_from(payload.len()).unwrap_or(0).to_be_bytes();
     out.extend_from_slice(&[a, b, c, kind, flags]);
     out.extend_from_slice(&stream.to_be_bytes());
     out.extend_from_slice(payload);
 }
 
-/// A string as RFC 7541 §5.2 has it, in plain letters.
+/// Appends an HPACK string literal without Huffman coding (RFC 7541 §5.2).
 fn put_string(out: &mut Vec<u8>, text: &str) {
     const PREFIX_MAX: usize = 127;
     let mut rest = text.len();
@@ -95,22 +95,22 @@ fn put_string(out: &mut Vec<u8>, text: &str) {
     out.extend_from_slice(text.as_bytes());
 }
 
-/// A field that neither side remembers (RFC 7541 §6.2.2).
+/// Appends a literal header field without indexing (RFC 7541 §6.2.2).
 fn put_field(out: &mut Vec<u8>, name: &str, value: &str) {
     out.push(0);
     put_string(out, name);
     put_string(out, value);
 }
 
-/// The head of every answer.
+/// Returns the header block that starts every response.
 fn head() -> Vec<u8> {
-    // `:status: 200`, by its number in the static table.
+    // `:status: 200`, by its index in the static table.
     let mut head = vec![0x88];
     put_field(&mut head, "content-type", "application/grpc");
     head
 }
 
-/// As `grpc-message` has it: what is no plain letter is written in hexadecimal.
+/// Percent-encodes a string for the `grpc-message` header.
 fn escaped(text: &str) -> String {
     let mut out = String::new();
     for byte in text
@@ -127,9 +127,9 @@ fn escaped(text: &str) -> String {
     out
 }
 
-/// The frames of an answer.
+/// Appends the frames of a gRPC response.
 fn put_response(out: &mut Vec<u8>, stream: u32, result: Result<Vec<u8>, String>) {
-    /// gRPC's code for an error without one, which is what the kubelet answers.
+    /// The gRPC status `UNKNOWN`, which the kubelet returns for registration errors.
     const UNKNOWN: &str = "2";
     let last = END_HEADERS | END_STREAM;
     match result {
@@ -152,7 +152,7 @@ fn put_response(out: &mut Vec<u8>, stream: u32, result: Result<Vec<u8>, String>)
     }
 }
 
-/// The message in what came on a stream.
+/// Extracts the gRPC message from a stream's data.
 fn message(data: &[u8]) -> Result<Vec<u8>, String> {
     match data {
         [0, a, b, c, d, rest @ ..] => {
@@ -165,7 +165,7 @@ fn message(data: &[u8]) -> Result<Vec<u8>, String> {
     }
 }
 
-/// Answers calls, one after the other, until the client goes.
+/// Serves calls sequentially until the client disconnects.
 pub(super) async fn serve<Answering>(
     io: &mut (impl AsyncRead + AsyncWrite + Unpin),
     call: impl Fn(Vec<u8>) -> Answering,
@@ -181,7 +181,7 @@ where
     let mut out = Vec::new();
     put(&mut out, SETTINGS, 0, 0, &[]);
     io.write_all(&out).await?;
-    // What has come of each call.
+    // Data received so far, by stream ID.
     let mut calls: BTreeMap<u32, Vec<u8>> = BTreeMap::new();
     while let Some(frame) = read(io).await? {
         out.clear();
@@ -205,7 +205,7 @@ where
                     }
                 }
                 if all > 0 {
-                    // The connection goes on taking as much as in the beginning.
+                    // Replenish the connection's flow-control window.
                     let taken = u32::try_from(all).unwrap_or(0).to_be_bytes();
                     put(&mut out, WINDOW_UPDATE, 0, 0, &taken);
                 }
@@ -213,7 +213,7 @@ where
             RST_STREAM => {
                 calls.remove(&stream);
             }
-            // Windows, priorities, the rest of a head: nothing here depends on them.
+            // Ignore `WINDOW_UPDATE`, `PRIORITY`, `CONTINUATION` and other frames.
             _ => {}
         }
         if matches!(frame.kind, HEADERS | DATA)
@@ -233,7 +233,7 @@ where
     Ok(())
 }
 
-/// A DATA frame's data without what only fills it up.
+/// Returns the payload of a DATA frame without padding.
 fn unpadded(frame: &Frame) -> io::Result<&[u8]> {
     let payload = &frame.payload;
     if frame.flags & PADDED == 0 {
@@ -251,7 +251,7 @@ fn unpadded(frame: &Frame) -> io::Result<&[u8]> {
 mod tests {
     use super::*;
 
-    /// Says back what it was told, unless that is nothing.
+    /// Echoes the message, or fails if it is empty.
     async fn echo(message: Vec<u8>) -> Result<Vec<u8>, String> {
         match message.is_empty() {
             true => Err("100 % nothing\n".to_owned()),
@@ -259,10 +259,10 @@ mod tests {
         }
     }
 
-    /// What a client in Go sends: its authority is the socket's path.
+    /// Encodes a call as a Go client does, with the socket path as `:authority`.
     fn call(message: &[u8]) -> Vec<u8> {
         let mut head = vec![0x83, 0x86];
-        // `:authority`, by its number in the static table, to be remembered.
+        // `:authority`, by its index in the static table, with incremental indexing.
         head.push(0x41);
         put_string(&mut head, "/var/lib/kubelet/device-plugins/kubelet.sock");
         let mut out = PREFACE.to_vec();
@@ -274,7 +274,7 @@ mod tests {
         out
     }
 
-    /// The answer's frames on the call's own stream.
+    /// Makes a call and returns the response frames on its stream.
     async fn response_frames(message: &[u8]) -> Vec<Frame> {
         let (mut client, mut server) = tokio::io::duplex(64 * 1024);
         let serving = tokio::spawn(async move { serve(&mut server, echo).await });

@@ -1,9 +1,10 @@
-//! Devices of this node that plugins give to its pods: the kubelet's device plugins, as they are.
+//! Device manager: implements the kubelet's device plugin API.
 //!
-//! A plugin leaves word at a socket of the node's (`registration`), which then asks it (`plugin`). Who gets which device is
-//! decided by `trireme_node_lifecycle::devices`; what a pod was given stays with its other files, so that the next agent knows it.
+//! A plugin registers on the node's socket (`registration`), and the node then calls it (`plugin`).
+//! `trireme_node_lifecycle::devices` selects the devices. Allocations are checkpointed in the pod directory, so they
+//! survive an agent restart.
 //!
-//! Beside them, devices that pods claim (`dra`). Both may be given by name (`cdi`).
+//! `dra` handles Dynamic Resource Allocation. Both mechanisms can refer to CDI devices (`cdi`).
 
 mod allocation;
 pub(crate) mod cdi;
@@ -34,9 +35,9 @@ use trireme_node_lifecycle::devices::{
 };
 use trireme_node_lifecycle::{ContainerClass, containers};
 
-/// How long a pod that had devices before the machine was started anew waits for their plugin, which is a pod that starts, too.
+/// How long a pod that had devices before a reboot waits for their plugin, whose own pod is also starting.
 const PLUGIN_REGISTRATION_TIMEOUT: Duration = Duration::from_secs(60);
-/// Resources that plugins may have devices of; each is a row of the node's status.
+/// Limit on the number of device plugin resources. Each adds an entry to the node status.
 const MAX_RESOURCES: usize = 256;
 
 /// The device plugin state, and what is needed to report its changes to pods and to the node status.
@@ -46,17 +47,17 @@ pub(crate) struct DeviceManager {
     pub devices: Devices,
 }
 
-/// What a container has of one resource.
+/// The devices of one resource that are allocated to a container.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Allocation {
     devices: DeviceIds,
     given: ContainerEdits,
 }
 
-/// By container and resource.
+/// A pod's allocations by container name and resource name.
 type Allocations = BTreeMap<String, BTreeMap<String, Allocation>>;
 
-/// A plugin with the number of its registration: the newest counts.
+/// A plugin and its registration number. The newest registration for a resource wins.
 struct Registered {
     number: u64,
     plugin: Plugin,
@@ -65,10 +66,10 @@ struct Registered {
 #[derive(Default)]
 struct State {
     ledger: Ledger,
-    /// By resource.
+    /// Plugins by resource name.
     plugins: BTreeMap<String, Registered>,
     registrations: u64,
-    /// By pod.
+    /// Allocations by pod UID.
     allocations: BTreeMap<String, Allocations>,
 }
 
@@ -76,17 +77,17 @@ struct State {
 pub(crate) struct Devices {
     data: PathBuf,
     state: Mutex<State>,
-    /// How often plugins have said something.
+    /// Counter that is incremented when the device lists change.
     updates: watch::Sender<u64>,
 }
 
-/// Resources whose plugins may come back.
+/// Returns the path of the checkpoint that lists the resources whose plugins are expected to register again.
 fn resources_checkpoint(data: &Path) -> PathBuf {
     data.join("devices.json")
 }
 
 impl Devices {
-    /// Begins with what an earlier agent has given to pods.
+    /// Restores the device allocations that the previous agent checkpointed.
     pub fn open(data: &Path, now: Timestamp) -> Devices {
         let mut state = State::default();
         let resources: Option<Vec<String>> = checkpoint::read_json(&resources_checkpoint(data));
@@ -116,13 +117,13 @@ impl Devices {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        // A panic while holding it leaves the books as they were.
+        // Ignore poisoning: a panic under the lock leaves the state consistent.
         self.state
             .lock()
             .unwrap_or_else(|poison| poison.into_inner())
     }
 
-    /// Gives the pod's containers the devices that they ask for, in the order in which they start; all of them or none.
+    /// Allocates the requested devices to the pod's containers, in start order. On failure, nothing stays allocated.
     pub async fn allocate(
         &self,
         pod: &Pod,
@@ -144,7 +145,7 @@ impl Devices {
         let mut reusable_by_resource: BTreeMap<String, DeviceIds> = BTreeMap::new();
         for found in containers(pod) {
             for (resource, count) in devices::requested(&found.container) {
-                // What an administrator gives a node is counted alone.
+                // Extended resources that an administrator advertises are only counted, not allocated.
                 let is_managed = self.state().ledger.manages(&resource);
                 if !is_managed {
                     continue;
@@ -188,7 +189,7 @@ impl Devices {
             }
             false => Vec::new(),
         };
-        // Others may have taken some meanwhile: what is free now counts.
+        // Other pods may have taken devices in the meantime, so choose from those that are free now.
         let devices = self
             .state()
             .ledger
@@ -206,7 +207,7 @@ impl Devices {
         Ok(devices)
     }
 
-    /// Waits for the plugin of a pod that has its devices already.
+    /// Waits for the plugin to register again if the pod already has devices from it.
     async fn wait_for_plugin(&self, request: &DeviceRequest<'_>) {
         let mut updates = self.updates.subscribe();
         let returned = async {
@@ -217,11 +218,11 @@ impl Devices {
                 }
             }
         };
-        // Without it the ledger says what is wrong.
+        // On a timeout, the ledger reports the error.
         let _ = tokio::time::timeout(PLUGIN_REGISTRATION_TIMEOUT, returned).await;
     }
 
-    /// Writes down what a pod has, so that it survives this agent.
+    /// Checkpoints a pod's allocations so that they survive an agent restart.
     fn save_allocations(&self, uid: &str, directory: &PodDirectory) -> Result<(), String> {
         let given = self.state().allocations.get(uid).cloned();
         let Some(given) = given else { return Ok(()) };
@@ -230,17 +231,17 @@ impl Devices {
             .map_err(|error| format!("{}: {error}", path.display()))
     }
 
-    /// The pod needs its devices no more.
+    /// Releases the pod's devices.
     pub fn release(&self, uid: &str, directory: &PodDirectory) {
         let mut state = self.state();
         state.ledger.release(uid);
         if state.allocations.remove(uid).is_some() {
-            // Where it stays, the next agent finds that the pod has ended.
+            // If removal fails, the next agent sees that the pod has terminated.
             let _ = std::fs::remove_file(directory.devices());
         }
     }
 
-    /// What a container gets with its devices, which are ready for it then: to be asked for before each start.
+    /// Prepares a container's devices and returns their container edits. Call this before each container start.
     pub async fn prepare(&self, uid: &str, container: &str) -> Result<ContainerEdits, String> {
         let held = {
             let state = self.state();
@@ -266,17 +267,17 @@ impl Devices {
         registered.map(|registered| registered.plugin.clone())
     }
 
-    /// How a pod's devices are.
+    /// Returns the health of a pod's devices.
     pub fn health(&self, uid: &str) -> DeviceHealth {
         self.state().ledger.health(uid)
     }
 
-    /// Whether plugins have devices of this resource; others are an administrator's.
+    /// Returns true if the resource belongs to a device plugin, as opposed to being advertised by an administrator.
     pub fn has_resource(&self, resource: &str) -> bool {
         self.state().ledger.has_resource(resource)
     }
 
-    /// Of each resource, how many devices there are, and how many pods may have. Of those that are given up there are none.
+    /// Returns the capacity and allocatable device count of each resource. Both are zero for expired resources.
     pub fn device_counts(&self, now: Timestamp) -> DeviceCounts {
         let state = self.state();
         let expired = state.ledger.expired(now);
@@ -287,7 +288,7 @@ impl Devices {
         DeviceCounts { all, expired }
     }
 
-    /// The API has been told that there are none of these any more.
+    /// Removes expired resources after their zero capacity has been reported to the API server.
     fn remove_resources(&self, resources: &[String]) {
         let mut state = self.state();
         for resource in resources {
@@ -299,7 +300,7 @@ impl Devices {
         self.updates.send_modify(|count| *count += 1);
     }
 
-    /// Notes whose plugins an agent after this one may expect.
+    /// Checkpoints the resource names, so that the next agent knows which plugins to expect.
     fn save_resources(&self, state: &State) {
         let resources: Vec<&String> = state.ledger.resources().collect();
         if let Err(error) = checkpoint::write_json(&resources_checkpoint(&self.data), &resources) {
@@ -307,7 +308,7 @@ impl Devices {
         }
     }
 
-    /// Takes a plugin in the place of an earlier one; answers the number of its registration.
+    /// Registers a plugin, replacing any earlier one for the resource. Returns the registration number.
     fn register(&self, resource: &str, plugin: Plugin) -> Result<u64, String> {
         let mut state = self.state();
         if !state.plugins.contains_key(resource) && state.plugins.len() >= MAX_RESOURCES {
@@ -322,7 +323,7 @@ impl Devices {
         Ok(number)
     }
 
-    /// Takes a plugin's list, unless there is a newer plugin: false then.
+    /// Stores a plugin's device list. Returns false if a newer plugin has replaced it.
     fn update_devices(&self, resource: &str, number: u64, devices: BTreeMap<String, bool>) -> bool {
         let mut state = self.state();
         if !state.is_newest(resource, number) {
@@ -338,7 +339,7 @@ impl Devices {
         true
     }
 
-    /// A plugin went, unless there is a newer one: false then.
+    /// Records that a plugin disconnected. Returns false if a newer plugin has replaced it.
     fn disconnect(&self, resource: &str, number: u64, now: Timestamp) -> bool {
         let mut state = self.state();
         let is_newest = state.is_newest(resource, number);
@@ -351,7 +352,7 @@ impl Devices {
         is_newest
     }
 
-    /// Pods that have devices of a resource, and how their devices are.
+    /// Returns the pods that use a resource, each with the health of its devices.
     fn holders(&self, resource: &str) -> Vec<(String, DeviceHealth)> {
         let state = self.state();
         let holders = state.ledger.holders(resource).into_iter();
@@ -370,10 +371,10 @@ impl State {
     }
 }
 
-/// The devices of a node as its status shows them.
+/// Device counts for the node status.
 pub(crate) struct DeviceCounts {
-    /// Capacity and what of it pods may have, by resource.
+    /// Capacity and allocatable count by resource name.
     pub all: BTreeMap<String, (usize, usize)>,
-    /// Told for the last time.
+    /// Expired resources, which are reported one last time with zero capacity.
     pub expired: Vec<String>,
 }

@@ -1,4 +1,4 @@
-//! One plugin as the node asks it. Every answer has its time, and a refusal is told in the plugin's words.
+//! gRPC client for a device plugin. Every call has a timeout, and errors include the plugin's message.
 
 use super::allocation::ContainerEdits;
 use http::Uri;
@@ -16,19 +16,19 @@ use trireme_proto::deviceplugin::{
     PreferredAllocationRequest,
 };
 
-/// Bytes of a message: gRPC's own default, which has room for tens of thousands of devices.
+/// Message size limit. This is gRPC's default, enough for tens of thousands of devices.
 const MESSAGE_MAX_BYTES: usize = 4 << 20;
 
-/// How a plugin spells that a device is well.
+/// The health value that a plugin reports for a healthy device.
 const HEALTHY: &str = "Healthy";
 
-/// How long plugins may take.
+/// Timeouts for device plugin calls.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Timeouts {
-    /// To be reached, and to say what they can do: as long as the kubelet dials.
+    /// Timeout for connecting and for `GetDevicePluginOptions`. Matches the kubelet's dial timeout.
     pub connect: Duration,
-    /// To list devices, to give them and to make them ready: the kubelet waits so long for the last, and for ever for the
-    /// others.
+    /// Timeout for listing, allocating and preparing devices. The kubelet uses this value for `PreStartContainer` and
+    /// has no timeout for the other calls.
     pub call: Duration,
 }
 
@@ -39,7 +39,7 @@ impl Timeouts {
     };
 }
 
-/// Cheap to clone.
+/// A device plugin client. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct Plugin {
     resource: Arc<str>,
@@ -48,7 +48,7 @@ pub(super) struct Plugin {
     timeouts: Timeouts,
 }
 
-/// As clients in Go print it, and so the kubelet.
+/// Formats a gRPC status as Go clients, including the kubelet, do.
 fn format_status(status: &Status) -> String {
     let code = match status.code() {
         Code::Cancelled => "Canceled".to_owned(),
@@ -57,7 +57,7 @@ fn format_status(status: &Status) -> String {
     format!("rpc error: code = {code} desc = {}", status.message())
 }
 
-/// An error with all that caused it.
+/// Formats an error with its chain of sources.
 fn error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
@@ -69,14 +69,14 @@ fn error_chain(error: &dyn std::error::Error) -> String {
 }
 
 impl Plugin {
-    /// Reaches the plugin behind a socket, and hears what it can do.
+    /// Connects to the plugin's socket and fetches its options.
     pub async fn connect(
         resource: &str,
         socket: &str,
         timeouts: Timeouts,
     ) -> Result<Plugin, String> {
         let failed = |cause: String| format!("failed to dial device plugin: {cause}");
-        // Servers that know no authority but a host's want one.
+        // Some servers accept only a host name as `:authority`.
         let endpoint = Endpoint::from_shared(format!("unix:{socket}"))
             .map_err(|error| failed(error_chain(&error)))?
             .origin(Uri::from_static("http://localhost"));
@@ -120,7 +120,7 @@ impl Plugin {
         }
     }
 
-    /// Its devices, and again whenever one changes.
+    /// Calls `ListAndWatch`, which streams the device list whenever it changes.
     pub async fn list_and_watch(&self) -> Result<DeviceStream, String> {
         let mut client = self.client.clone();
         let call = client.list_and_watch(Empty {});
@@ -128,7 +128,8 @@ impl Plugin {
         Ok(DeviceStream(stream.await?))
     }
 
-    /// Which of the free devices it would add to those that the container has; advice.
+    /// Calls `GetPreferredAllocation` to learn which free devices the plugin would add to the container's. The result
+    /// is advisory.
     pub async fn preferred_allocation(
         &self,
         reusable: &DeviceIds,
@@ -156,7 +157,7 @@ impl Plugin {
         Ok(first.map(|first| first.device_ids).unwrap_or_default())
     }
 
-    /// What a container needs for these devices, on the node that keeps its state in `data`.
+    /// Calls `Allocate` and returns the container edits. `data` is the node's data directory.
     pub async fn allocate(
         &self,
         devices: &DeviceIds,
@@ -181,7 +182,7 @@ impl Plugin {
         Ok(ContainerEdits::from_response(first, data))
     }
 
-    /// Before a container starts that has these devices.
+    /// Calls `PreStartContainer` if the plugin requires it.
     pub async fn pre_start(&self, devices: &DeviceIds) -> Result<(), String> {
         if !self.options.pre_start_required {
             return Ok(());
@@ -199,11 +200,11 @@ impl Plugin {
     }
 }
 
-/// What a plugin tells of its devices.
+/// A plugin's `ListAndWatch` stream.
 pub(super) struct DeviceStream(Streaming<ListAndWatchResponse>);
 
 impl DeviceStream {
-    /// The next whole list: whether each device is healthy. An error when there will be none.
+    /// Returns the next full device list, with each device's health. Returns an error when the stream ends.
     pub async fn next(&mut self) -> Result<BTreeMap<String, bool>, String> {
         let list = match self.0.message().await {
             Ok(Some(list)) => list,

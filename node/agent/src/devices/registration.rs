@@ -1,4 +1,4 @@
-//! Where device plugins leave word, and following those that did.
+//! Device plugin registration: serves `kubelet.sock` and watches the devices of each registered plugin.
 
 use super::plugin::{Plugin, Timeouts};
 use super::{DeviceManager, grpc_server};
@@ -19,18 +19,18 @@ use trireme_node_lifecycle::Report;
 use trireme_node_lifecycle::devices::is_extended;
 use trireme_proto::deviceplugin::{Empty, RegisterRequest};
 
-/// Below the kubelet's directory.
+/// The device plugin directory, relative to the kubelet directory.
 const DIRECTORY: &str = "device-plugins";
-/// The node's socket there; plugins have theirs beside it.
+/// The registration socket. Plugins create their own sockets in the same directory.
 const SOCKET: &str = "kubelet.sock";
-/// Of the protocol.
+/// The supported device plugin API version.
 const VERSION: &str = "v1beta1";
-/// Plugins that speak at once; each says one thing, and some stay connected.
+/// Limit on concurrent connections. Each plugin makes one call, but some stay connected.
 const MAX_CONNECTIONS: usize = 256;
-/// Pause after the socket failed, which happens when descriptors run out.
+/// Delay after `accept` fails, for example when file descriptors are exhausted.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// What every registration needs.
+/// State shared by all registration calls.
 struct Registrar {
     manager: Arc<DeviceManager>,
     directory: File,
@@ -38,7 +38,8 @@ struct Registrar {
     shutdown: CancellationToken,
 }
 
-/// A socket beside the node's, by a short path: a socket's name has 108 bytes at most, and the directory's may be longer.
+/// Returns a short path to a socket in the plugin directory. Socket paths are limited to 108 bytes, which the
+/// directory's real path may exceed.
 fn short_socket_path(directory: &File, name: &str) -> String {
     format!("/proc/self/fd/{}/{name}", directory.as_raw_fd())
 }
@@ -48,7 +49,7 @@ fn listen(path: &Path) -> io::Result<(File, UnixListener)> {
     builder.recursive(true).mode(0o750).create(path)?;
     for entry in std::fs::read_dir(path)? {
         let entry = entry?;
-        // Plugins watch their sockets, and come again when they go.
+        // Plugins watch their sockets and register again when they are removed.
         if entry.file_type()?.is_socket() {
             std::fs::remove_file(entry.path())?;
         }
@@ -59,7 +60,7 @@ fn listen(path: &Path) -> io::Result<(File, UnixListener)> {
     Ok((directory, UnixListener::from_std(listener)?))
 }
 
-/// Takes registrations, and follows who has registered, until `shutdown`.
+/// Accepts registrations and watches the registered plugins until `shutdown`.
 pub(crate) async fn serve(manager: Arc<DeviceManager>, shutdown: CancellationToken) {
     let path = manager.context.config.data.join(DIRECTORY);
     let (directory, listener) = match listen(&path) {
@@ -149,7 +150,7 @@ async fn connect_plugin(registrar: Arc<Registrar>, request: RegisterRequest) -> 
     Ok(())
 }
 
-/// Whether a registration makes sense; otherwise the kubelet's words.
+/// Validates a registration request. Version and resource name errors use the kubelet's messages.
 fn validate_registration(version: &str, resource: &str, endpoint: &str) -> Result<(), String> {
     if version != VERSION {
         return Err(format!(
@@ -169,7 +170,7 @@ fn validate_registration(version: &str, resource: &str, endpoint: &str) -> Resul
     }
 }
 
-/// Takes what a plugin tells of its devices, until it goes or another one comes in its place.
+/// Applies a plugin's device lists until it disconnects or is replaced.
 async fn watch_devices(manager: &DeviceManager, resource: &str, plugin: &Plugin, number: u64) {
     let reason = match plugin.list_and_watch().await {
         Ok(mut stream) => loop {
@@ -194,7 +195,7 @@ async fn watch_devices(manager: &DeviceManager, resource: &str, plugin: &Plugin,
     }
 }
 
-/// Tells the pods that have some how their devices are now, and the API how many there are.
+/// Sends the current device health to the pods that use the resource, and requests a node status update.
 async fn notify_change(manager: &DeviceManager, resource: &str) {
     for (uid, health) in manager.devices.holders(resource) {
         let Some(handle) = manager.pods.get(&uid) else {
@@ -202,7 +203,7 @@ async fn notify_change(manager: &DeviceManager, resource: &str) {
         };
         let is_unchanged = handle.snapshot.borrow().runtime.device_health == health;
         if !is_unchanged {
-            // An error means that the pod's worker has just ended.
+            // Sending fails only if the pod worker has just exited.
             let report = Report::DeviceHealth(health);
             let _ = handle.mailbox.send(PodMessage::report(report)).await;
         }
@@ -210,7 +211,7 @@ async fn notify_change(manager: &DeviceManager, resource: &str) {
     manager.context.node_changed.notify_one();
 }
 
-/// The API has been told that the node has none of these any more: their plugins do not come back.
+/// Removes resources whose plugins did not return, after their zero capacity has been reported to the API server.
 pub(crate) async fn remove_expired(manager: &DeviceManager, resources: &[String]) {
     if resources.is_empty() {
         return;

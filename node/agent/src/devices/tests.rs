@@ -1,4 +1,4 @@
-//! The node's books beside a plugin that speaks the protocol, on a socket as in life.
+//! Tests of the device manager against a fake plugin that serves gRPC on a Unix socket.
 
 use super::plugin::{Plugin, Timeouts};
 use super::{ContainerEdits, Devices};
@@ -23,12 +23,12 @@ use trireme_proto::deviceplugin::device_plugin_server::{DevicePlugin, DevicePlug
 use trireme_proto::deviceplugin::*;
 
 const DONGLE: &str = "example.com/dongle";
-/// Of a plugin that answers, on a busy machine too.
+/// Timeouts for a responsive plugin, long enough for a loaded machine.
 const LONG_TIMEOUTS: Timeouts = Timeouts {
     connect: Duration::from_secs(30),
     call: Duration::from_secs(30),
 };
-/// Of one that does not: everything else has happened by then.
+/// Timeouts for a plugin that hangs. Only the call timeout is short.
 const SHORT_CALL_TIMEOUT: Timeouts = Timeouts {
     connect: Duration::from_secs(30),
     call: Duration::from_millis(50),
@@ -41,11 +41,11 @@ enum Behavior {
     Hangs,
 }
 
-/// Devices a to d, of which it prefers the last.
+/// A fake plugin with devices a to d. It prefers the last available one.
 #[derive(Clone)]
 struct FakePlugin {
     behavior: Behavior,
-    /// What it was asked for.
+    /// The calls that the plugin received.
     calls: Arc<Mutex<Vec<String>>>,
 }
 
@@ -64,7 +64,7 @@ impl FakePlugin {
         calls.push(format!("{what} {}", devices.join(" ")));
     }
 
-    /// Serves it in a directory, and reaches it there.
+    /// Serves the plugin on a socket in `directory` and connects to it.
     async fn serve_and_connect(&self, directory: &Path, timeouts: Timeouts) -> Plugin {
         let socket = directory.join("plugin.sock");
         let _ = std::fs::remove_file(&socket);
@@ -240,7 +240,7 @@ async fn allocates_restores_and_releases_devices() {
         Ok(ContainerEdits::default())
     );
 
-    // The next agent knows who has what, and expects the plugin.
+    // After a restart, the agent restores the allocations and expects the plugin to register.
     drop(devices);
     let devices = Devices::open(data, NOW);
     assert_eq!(devices.device_counts(NOW).all[DONGLE], (0, 0));

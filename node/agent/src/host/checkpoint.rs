@@ -1,18 +1,18 @@
-//! What the agent keeps on disk of each pod, so that the next agent continues.
+//! Per-pod checkpoints on disk, from which a restarted agent resumes.
 //!
 //! ```text
-//! pods/<uid>/pod.json        the pod as last seen in the API
-//! pods/<uid>/runtime.json    what was begun and what came of it
+//! pods/<uid>/pod.json        the Pod object as last received from the API server
+//! pods/<uid>/runtime.json    the actions started and their results
 //! pods/<uid>/volumes/…       see `volumes`
-//! pods/<uid>/claims/<volume>.json    where the volume is that the pod has by a claim, files or a device
-//! pods/<uid>/mounts/<volume>.json    what a storage driver or another machine has of it here
-//! pods/<uid>/devices.json    what device plugins gave its containers
-//! pods/<uid>/resourceclaims/<uid>.json    which drivers were asked for a claim's devices, and what they gave
+//! pods/<uid>/claims/<volume>.json    location of a PVC's volume: a directory or a block device
+//! pods/<uid>/mounts/<volume>.json    mount state of a CSI or network volume
+//! pods/<uid>/devices.json    device plugin allocations
+//! pods/<uid>/resourceclaims/<uid>.json    the DRA drivers called for a claim, and its prepared devices
 //! pods/<uid>/logs/<container>/<attempt>.log
 //! pods/<uid>/containers/<container>/<attempt>/termination-log
 //! pods/<uid>/etc/{hosts,hostname,resolv.conf}
-//! pods/<uid>/users.json    the first of the host's users that are the pod's own
-//! pods/<uid>/categories.json    those of SELinux that are the pod's own
+//! pods/<uid>/users.json    first host UID of the pod's user namespace
+//! pods/<uid>/categories.json    the pod's SELinux MCS categories
 //! ```
 
 use k8s_openapi::api::core::v1::Pod;
@@ -38,7 +38,7 @@ impl PodDirectory {
         }
     }
 
-    /// Where the node keeps its state.
+    /// Returns the node's data directory.
     pub fn data(&self) -> &Path {
         &self.data
     }
@@ -47,12 +47,13 @@ impl PodDirectory {
         self.root.join("volumes")
     }
 
-    /// Beside the volumes: what it names is not the pod's to remove.
+    /// Returns the directory of PVC records. It is separate from `volumes`, because the data that they point to must
+    /// outlive the pod.
     pub fn claims(&self) -> PathBuf {
         self.root.join("claims")
     }
 
-    /// What is known of volumes that drivers or other machines have: see `volumes::remote`.
+    /// Returns the directory of mount records for CSI and network volumes; see `volumes::remote`.
     pub fn mounts(&self) -> PathBuf {
         self.root.join("mounts")
     }
@@ -82,7 +83,7 @@ impl PodDirectory {
         self.root.join("etc")
     }
 
-    /// The current log file of an instance.
+    /// Returns the current log file of a container attempt.
     pub fn log(&self, container: &str, attempt: u32) -> PathBuf {
         self.root
             .join("logs")
@@ -90,7 +91,7 @@ impl PodDirectory {
             .join(format!("{attempt}.log"))
     }
 
-    /// The file that the container sees at its terminationMessagePath.
+    /// Returns the file that is mounted at the container's `terminationMessagePath`.
     pub fn termination_log(&self, container: &str, attempt: u32) -> PathBuf {
         self.root
             .join("containers")
@@ -99,8 +100,7 @@ impl PodDirectory {
             .join("termination-log")
     }
 
-    /// Removes what instances before the given one left: only the one before is kept, for
-    /// `logs --previous`.
+    /// Removes the logs of older attempts. Only the previous attempt is kept, for `logs --previous`.
     pub fn prune(&self, container: &str, attempt: u32) {
         let Some(old) = attempt.checked_sub(2) else {
             return;
@@ -125,7 +125,7 @@ impl PodDirectory {
         write_json(&self.root.join("runtime.json"), runtime)
     }
 
-    /// The pod and its state; none where either is missing or unreadable.
+    /// Loads the pod and its runtime state. Returns `None` if either is missing or unreadable.
     pub fn load(&self) -> Option<(Pod, PodRuntime)> {
         let path = self.root.join("pod.json");
         let pod = ok_or_warn(&path, Pod::read(read_json(&path)?))?;
@@ -142,10 +142,10 @@ fn max_log_files() -> u32 {
     trireme_container::LogSpec::at("").max_files
 }
 
-/// A pod as the last agent left it: its uid, and what was kept of it unless that cannot be read.
+/// A pod left by the previous agent: its UID and, if readable, its checkpoint.
 pub(crate) type Record = (String, Option<(Pod, PodRuntime)>);
 
-/// Every pod with a directory here.
+/// Loads the checkpoint of every pod directory.
 pub(crate) fn records(data: &Path) -> io::Result<Vec<Record>> {
     let uids = pod_uids(data)?.into_iter();
     let record = |uid: String| {
@@ -168,7 +168,7 @@ pub(crate) fn pod_uids(data: &Path) -> io::Result<Vec<String>> {
     Ok(found)
 }
 
-/// Readers find the old or the new content. What a power cut leaves empty is taken for missing.
+/// Replaces a JSON file atomically. A file that a power failure leaves empty is treated as missing.
 pub(crate) fn write_json<T: Serialize>(path: &Path, value: &T) -> io::Result<()> {
     if let Some(parent) = path.parent() {
         std::fs::create_dir_all(parent)?;

@@ -1,12 +1,12 @@
-//! Names of container instances in the runtime.
+//! Container IDs in the runtime.
 
-/// The runtime's identifier of an instance: unique on the node, ever.
+/// Returns the runtime ID of a container attempt. IDs are never reused on a node.
 pub(crate) fn container_id(uid: &str, container: &str, attempt: u32) -> String {
-    // 36 + 63 + 10 + 2 bytes at most: within the runtime's 120.
+    // At most 36 + 63 + 10 + 2 bytes, within the runtime's limit of 120.
     format!("{uid}_{container}_{attempt}")
 }
 
-/// Pod uid, container name and attempt of an identifier.
+/// Splits a container ID into pod UID, container name and attempt.
 pub(crate) fn parse(id: &str) -> Option<(&str, &str, u32)> {
     let (uid, rest) = id.split_once('_')?;
     let (container, attempt) = rest.rsplit_once('_')?;

@@ -6,10 +6,10 @@ use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 
-/// Read from a file at once.
+/// Size of one read from a log file.
 pub(crate) const CHUNK_BYTES: usize = 64 * 1024;
 
-/// What of the log is wanted.
+/// Options of a log request, as in `PodLogOptions`.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct LogOptions {
     pub follow: bool,
@@ -18,11 +18,11 @@ pub(crate) struct LogOptions {
     pub tail_lines: Option<usize>,
     pub since: Option<Timestamp>,
     pub limit_bytes: Option<u64>,
-    /// `Stdout`, `Stderr`; none: both.
+    /// The stream to return, or `None` for both stdout and stderr.
     pub stream: Option<&'static str>,
 }
 
-/// One line of a log file: time, stream, whether it is a whole line, text.
+/// Parses a CRI log line into timestamp, stream, a flag that is true for a full line, and text.
 fn parse_line(line: &[u8]) -> Option<(&[u8], &[u8], bool, &[u8])> {
     let mut parts = line.splitn(4, |byte| *byte == b' ');
     let (time, stream, tag) = (parts.next()?, parts.next()?, parts.next()?);
@@ -30,7 +30,7 @@ fn parse_line(line: &[u8]) -> Option<(&[u8], &[u8], bool, &[u8])> {
     Some((time, stream, tag != b"P", text))
 }
 
-/// Turns log lines into what the client gets.
+/// Filters and formats CRI log lines for the client.
 pub(crate) struct Formatter {
     options: LogOptions,
     remaining_bytes: Option<u64>,
@@ -44,7 +44,7 @@ impl Formatter {
         }
     }
 
-    /// Appends one line; false when the limit is reached.
+    /// Appends one line. Returns false once the byte limit is reached.
     pub fn push(&mut self, line: &[u8], out: &mut Vec<u8>) -> bool {
         let Some((time, stream, is_full_line, text)) = parse_line(line) else {
             return true;
@@ -86,7 +86,7 @@ impl Formatter {
     }
 }
 
-/// A log's files, the oldest first.
+/// Returns the files of a log, oldest first.
 fn files(path: &Path) -> Vec<PathBuf> {
     let mut found = VecDeque::from([path.to_path_buf()]);
     for number in 1.. {
@@ -101,7 +101,7 @@ fn files(path: &Path) -> Vec<PathBuf> {
     found.into()
 }
 
-/// Where the last `lines` lines of a file begin, and how many it has of them.
+/// Returns the offset of the last `lines` lines of a file, and the number of lines found.
 fn tail_offset(file: &mut File, lines: usize) -> io::Result<(u64, usize)> {
     let mut end = file.seek(SeekFrom::End(0))?;
     let mut found = 0;
@@ -115,7 +115,7 @@ fn tail_offset(file: &mut File, lines: usize) -> io::Result<(u64, usize)> {
         file.read_exact(chunk)?;
         for (index, byte) in chunk.iter().enumerate().rev() {
             let position = start + index as u64;
-            // The newline that ends the file begins no further line.
+            // The final newline does not start another line.
             if *byte == b'\n' && position + 1 < length {
                 found += 1;
                 if found == lines {
@@ -128,7 +128,7 @@ fn tail_offset(file: &mut File, lines: usize) -> io::Result<(u64, usize)> {
     Ok((0, if length > 0 { found + 1 } else { 0 }))
 }
 
-/// The files to read with the offset at which to begin.
+/// Opens the log files to read, each with its starting offset.
 pub(crate) fn open_files(
     path: &Path,
     tail_lines: Option<usize>,
@@ -157,7 +157,7 @@ pub(crate) fn open_files(
     Ok(chosen.into())
 }
 
-/// The end of a log as one text, without times: for termination messages.
+/// Returns the tail of a log without timestamps, for termination messages.
 pub(crate) fn tail_text(path: &Path, lines: usize, bytes: u64) -> String {
     let mut out = Vec::new();
     let mut formatter = Formatter::new(LogOptions::default());

@@ -1,19 +1,19 @@
-//! The kubelet's own directory, where the node, its plugins and its storage drivers find each other.
+//! Path translation for `/var/lib/kubelet`, the directory that the node shares with device plugins and CSI drivers.
 //!
-//! Manifests know it by one place, the same on every machine. Nodes may share a machine, though, and each has a directory of
-//! its own: what a manifest names below that place is this node's, and what the node tells a driver of its own it calls so.
+//! Manifests hard-code that path, but several nodes can share a machine, each with its own data directory. Paths below
+//! `/var/lib/kubelet` are therefore mapped to this node's data directory, and paths passed to drivers are mapped back.
 
 use std::path::{Path, PathBuf};
 
-/// Where manifests look for it.
+/// The path that manifests use.
 const KUBELET_DIR: &str = "/var/lib/kubelet";
 
-/// Where a path that a manifest or a plugin names leads to, on the node that keeps its state in `data`.
+/// Translates a path from a manifest or plugin to the host path. `data` is the node's data directory.
 pub(crate) fn host_path(data: &Path, path: &str) -> PathBuf {
     replace_prefix(Path::new(path), Path::new(KUBELET_DIR), data)
 }
 
-/// How a driver finds a path of this node in its pod.
+/// Translates a host path to the path that a driver sees in its pod.
 pub(crate) fn driver_path(data: &Path, path: &Path) -> String {
     let path = replace_prefix(path, data, Path::new(KUBELET_DIR));
     path.display().to_string()

@@ -1,11 +1,11 @@
-//! What this machine is and has.
+//! Host information and resource usage, read from `/proc` and `/sys`.
 
 use std::path::Path;
 
 use jiff::Timestamp;
 use trireme_node_lifecycle::lsm::Modules;
 
-/// A machine as a Node object describes it.
+/// The machine information reported in the Node object.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Machine {
     pub cpus: u64,
@@ -26,22 +26,22 @@ fn line(path: &str) -> String {
         .to_owned()
 }
 
-/// The machine's start: another one each time.
+/// Returns the boot ID, which changes at every reboot.
 pub(crate) fn boot_id() -> String {
     line("/proc/sys/kernel/random/boot_id")
 }
 
-/// What of the kernel's security modules could confine pods here.
+/// Returns the Linux security modules that are enabled on this host.
 pub(crate) fn security_modules() -> Modules {
     Modules {
         app_armor: line("/sys/module/apparmor/parameters/enabled") == "Y",
-        // Until a policy is loaded, all processes are the kernel's.
+        // Until an SELinux policy is loaded, every process has the context `kernel`.
         selinux: Path::new("/sys/fs/selinux/enforce").exists()
             && line("/proc/self/attr/current").trim_end_matches('\0') != "kernel",
     }
 }
 
-/// `PRETTY_NAME` of an os-release file.
+/// Returns `PRETTY_NAME` from an os-release file.
 pub(crate) fn pretty_name(os_release: &str) -> Option<String> {
     let value = os_release
         .lines()
@@ -49,7 +49,7 @@ pub(crate) fn pretty_name(os_release: &str) -> Option<String> {
     Some(value.trim().trim_matches('"').to_owned())
 }
 
-/// A field of /proc/meminfo, in bytes.
+/// Returns a field of `/proc/meminfo` in bytes.
 pub(crate) fn meminfo_bytes(meminfo: &str, field: &str) -> Option<u64> {
     let rest = meminfo
         .lines()
@@ -58,20 +58,20 @@ pub(crate) fn meminfo_bytes(meminfo: &str, field: &str) -> Option<u64> {
     Some(kib.saturating_mul(1024))
 }
 
-/// Free and total bytes of the file system that holds a path.
+/// Returns the available and total bytes of the file system that contains `path`.
 pub(crate) fn disk_bytes(path: &Path) -> Option<(u64, u64)> {
     let stat = rustix::fs::statvfs(path).ok()?;
     let size = |blocks: u64| blocks.saturating_mul(stat.f_frsize);
     Some((size(stat.f_bavail), size(stat.f_blocks)))
 }
 
-/// Free and total inodes likewise.
+/// Returns the available and total inodes of the file system that contains `path`.
 pub(crate) fn inodes(path: &Path) -> Option<(u64, u64)> {
     let stat = rustix::fs::statvfs(path).ok()?;
     Some((stat.f_favail, stat.f_files))
 }
 
-/// Bytes of memory that programs could still have, and the total.
+/// Returns the available and total memory in bytes.
 pub(crate) fn memory_bytes() -> Option<(u64, u64)> {
     let meminfo = std::fs::read_to_string("/proc/meminfo").ok()?;
     Some((
@@ -80,15 +80,15 @@ pub(crate) fn memory_bytes() -> Option<(u64, u64)> {
     ))
 }
 
-/// What everything on this machine uses, as the kubelet counts it.
+/// Resource usage of the whole host, calculated as the kubelet does.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Load {
     pub booted: Timestamp,
-    /// Processor time since then.
+    /// CPU time used since boot.
     pub cpu_ns: u64,
     pub memory_total_bytes: u64,
     pub memory_usage_bytes: u64,
-    /// Usage less the inactive page cache.
+    /// Memory usage minus the inactive page cache.
     pub memory_working_set_bytes: u64,
     pub memory_rss_bytes: u64,
 }
@@ -99,14 +99,14 @@ pub(crate) fn load() -> Option<Load> {
 }
 
 fn parse_load(stat: &str, meminfo: &str) -> Option<Load> {
-    /// The unit of the table's times, whatever the kernel's own clock.
+    /// The unit of `/proc/stat` times (`USER_HZ`), independent of the kernel's tick rate.
     const TICK_NS: u64 = 10_000_000;
     let field = |name: &str| stat.lines().find_map(|line| line.strip_prefix(name));
     let times: Vec<u64> = field("cpu ")?
         .split_whitespace()
         .filter_map(|time| time.parse().ok())
         .collect();
-    // User, nice, system; then idle and waiting; interrupts, hard and soft.
+    // The columns are user, nice, system, idle, iowait, irq and softirq. Skip idle and iowait.
     let busy: u64 = [0, 1, 2, 5, 6]
         .into_iter()
         .filter_map(|index| times.get(index))
@@ -124,7 +124,7 @@ fn parse_load(stat: &str, meminfo: &str) -> Option<Load> {
     })
 }
 
-/// Processes that exist, and the most there may be.
+/// Returns the current number of tasks and `pid_max`.
 pub(crate) fn processes() -> Option<(u64, u64)> {
     let pid_max: u64 = line("/proc/sys/kernel/pid_max").parse().ok()?;
     let load = line("/proc/loadavg");
@@ -132,8 +132,8 @@ pub(crate) fn processes() -> Option<(u64, u64)> {
     Some((tasks, pid_max))
 }
 
-/// The most processes and threads of a pod: what the operator says, else half of all, so that one that forks without end
-/// leaves the others room.
+/// Returns the PID limit per pod: the configured value, or else half of `pid_max`, so that a fork bomb leaves PIDs for
+/// other pods.
 pub(crate) fn pod_pids_limit(configured: Option<u64>) -> Option<u64> {
     configured.or_else(|| Some(processes()?.1 / 2))
 }

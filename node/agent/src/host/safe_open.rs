@@ -1,4 +1,4 @@
-//! Reading in a directory where others may have left anything.
+//! Safe opening of files in a directory with untrusted content.
 
 use rustix::fs::{Mode, OFlags, ResolveFlags};
 use std::fs::File;
@@ -6,7 +6,8 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 
-/// Opens a plain file or a directory at `path` in `root`. No link leads out of that, and no device or pipe is opened.
+/// Opens a regular file or directory at `path` below `root`. Symlinks cannot escape `root`, and devices and FIFOs are
+/// never opened.
 pub(crate) fn open(root: &Path, path: &str) -> io::Result<File> {
     let (open_flags, resolve_flags) = (
         OFlags::PATH | OFlags::CLOEXEC,
@@ -27,7 +28,7 @@ pub(crate) fn open(root: &Path, path: &str) -> io::Result<File> {
     }
 }
 
-/// Leads to this very file, as long as it is open.
+/// Returns a `/proc/self/fd` path that refers to this file while it is open.
 pub(crate) fn path_of(file: &File) -> PathBuf {
     format!("/proc/self/fd/{}", file.as_raw_fd()).into()
 }

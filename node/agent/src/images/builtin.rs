@@ -1,4 +1,4 @@
-//! Images that come with the binary: reading their configuration, and making the proxy's.
+//! Built-in images: parses their OCI configuration and builds the proxy image.
 
 use crate::config::BuiltinImage;
 use crate::error::AgentError;
@@ -8,24 +8,24 @@ use trireme_image::ImageConfig;
 
 /// The image of sidecars and gateways.
 const PROXY_REFERENCE: &str = "trireme.local/proxy:latest";
-/// The proxy as a program of its own, beside this one.
+/// The standalone proxy binary, expected next to this executable.
 const PROXY_BINARY: &str = "trireme-proxy";
-/// What the same program is called by who looks into a proxy as Istio's documentation says:
-/// `kubectl exec POD -c istio-proxy -- pilot-agent request GET stats`.
+/// Alias of the proxy binary, so that commands from Istio's documentation work: `kubectl exec POD -c istio-proxy --
+/// pilot-agent request GET stats`.
 const PILOT_AGENT_ALIAS: &str = "pilot-agent";
-/// What people look at a proxy's certificates with, as far as this machine has it.
+/// Tools for inspecting a proxy's certificates. Each is included if the host has it.
 const TOOLS: [&str; 5] = ["sh", "cat", "grep", "ls", "openssl"];
-/// Where they look, and where injection has the proxy write.
+/// Symlinks from the conventional certificate paths to the paths where an injected proxy writes them.
 const CERTIFICATES: [(&str, &str); 2] = [
     ("/etc/certs/cert-chain.pem", "/dev/shm/cert-chain.pem"),
     ("/etc/certs/root-cert.pem", "/dev/shm/root-cert.pem"),
 ];
-/// This program, which is the proxy too where that is missing.
+/// This executable, which serves as the proxy if the standalone binary is missing.
 const SELF_EXE: &str = "/proc/self/exe";
-/// The user that the proxy runs as; the pods' rules exempt it.
+/// The user that the proxy runs as. Its traffic is exempt from interception.
 const PROXY_USER: (&str, u32) = ("istio-proxy", trireme_network::intercept::PROXY_USER);
 
-/// The program `trireme-proxy` that lies beside `executable`, else this program.
+/// Returns the `trireme-proxy` binary next to `executable`, or else this executable.
 pub(crate) fn proxy_binary(executable: &Path) -> PathBuf {
     let standalone = Some(executable.with_file_name(PROXY_BINARY));
     standalone
@@ -33,12 +33,12 @@ pub(crate) fn proxy_binary(executable: &Path) -> PathBuf {
         .unwrap_or_else(|| SELF_EXE.into())
 }
 
-/// The image `trireme.local/proxy`: the program `trireme-proxy` that lies beside `executable`, else
-/// this program, with the libraries that it needs from this machine. Its first argument is `proxy`
-/// either way, as a pod's `args` spell it: `proxy sidecar`, `proxy router`.
+/// Builds the image `trireme.local/proxy` from the `trireme-proxy` binary next to `executable`, or else from this
+/// executable, plus the shared libraries that it needs from the host. Either way the first argument is `proxy`, as in a
+/// pod's `args`: `proxy sidecar`, `proxy router`.
 ///
 /// # Errors
-/// The program or one of its libraries cannot be read.
+/// Fails if the binary or one of its libraries cannot be read.
 pub fn proxy_image(executable: &Path) -> Result<BuiltinImage, AgentError> {
     let binary = proxy_binary(executable);
     let (name, aliases) = if binary.ends_with(PROXY_BINARY) {
@@ -74,7 +74,7 @@ pub fn proxy_image(executable: &Path) -> Result<BuiltinImage, AgentError> {
     })
 }
 
-/// The parts of an OCI image configuration that containers are made from.
+/// Parses the fields of an OCI image configuration that are needed to create containers.
 pub(crate) fn config(json: &[u8]) -> Result<ImageConfig, String> {
     let value: Value = serde_json::from_slice(json).map_err(|error| error.to_string())?;
     let section = value.get("config").unwrap_or(&value);

@@ -1,4 +1,4 @@
-//! Images for containers: pull policies, pull secrets, and removal of what nobody uses.
+//! Image manager: pull policies, pull secrets and removal of unused images.
 
 pub(crate) mod builtin;
 
@@ -12,18 +12,18 @@ use tokio::sync::Semaphore;
 use trireme_image::{Image, ImageStore, PullProgress, PullSecrets};
 use trireme_node_lifecycle::ImageOutcome;
 
-/// Pulls at once: enough to fill a link, few enough that none starves.
+/// Limit on concurrent pulls: enough to saturate a link, but few enough that none starves.
 const MAX_PARALLEL_PULLS: usize = 4;
-/// A pull that takes longer has hung.
+/// A pull that takes longer than this is considered hung.
 const PULL_TIMEOUT: Duration = Duration::from_secs(1800);
 
-/// A pull that takes so long says how far it is, and again after twice as long each time: nine events at most.
+/// Delay before a pull's first progress event. The interval then doubles, which gives at most nine events.
 const INITIAL_PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 
-/// Of the images that come with the program: no registry has them.
+/// Reference prefix of the built-in images, which exist in no registry.
 const BUILTIN_PREFIX: &str = "trireme.local/";
 
-/// What is wrong with a built-in image that is not here.
+/// Returns the error message for an unknown built-in image.
 fn no_such_builtin(image: &str, available: &[Image]) -> String {
     let mut names: Vec<&str> = available
         .iter()
@@ -45,7 +45,7 @@ pub(crate) struct Images {
     pulls: Semaphore,
 }
 
-/// A duration as Go prints it, in milliseconds.
+/// Formats milliseconds like Go's `time.Duration`.
 pub(crate) fn go_duration_ms(milliseconds: i64) -> String {
     if milliseconds < 1000 {
         return format!("{milliseconds}ms");
@@ -94,7 +94,8 @@ impl Images {
         &self.store
     }
 
-    /// Sees that an image is here; `pulling` is called when it has to be fetched, and `tell` while that takes long.
+    /// Ensures that an image is present. Calls `pulling` when a pull starts and `report_progress` while a slow pull
+    /// runs.
     pub async fn ensure(
         &self,
         image: &str,
@@ -117,7 +118,7 @@ impl Images {
         };
         let builtin = image.starts_with(BUILTIN_PREFIX);
         match (present, policy) {
-            // Images that come with the binary have no registry to ask.
+            // Built-in images have no registry to check.
             (Some(present), "Always") if !builtin => {
                 tracing::debug!(
                     image,
@@ -185,7 +186,7 @@ impl Images {
         }
     }
 
-    /// Removes what no container uses; returns the bytes freed.
+    /// Removes the images and layers that no container uses. Returns the number of bytes freed.
     pub async fn collect(
         &self,
         used: &BTreeSet<String>,
@@ -198,7 +199,7 @@ impl Images {
     }
 }
 
-/// The pod's pull secrets; one that is missing or unreadable is left out, and named.
+/// Returns the pod's image pull secrets and the names of those that are missing or unreadable.
 pub(crate) async fn pull_secrets(
     pod: &Pod,
     references: &ObjectCache,
@@ -210,7 +211,7 @@ pub(crate) async fn pull_secrets(
         .spec
         .iter()
         .flat_map(|spec| spec.image_pull_secrets.iter().flatten())
-        // Charts leave the name empty where there is no secret.
+        // Helm charts often leave the name empty when there is no secret.
         .filter(|secret| !secret.name.is_empty());
     for secret in names {
         let reference = Reference {

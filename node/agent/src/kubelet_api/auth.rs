@@ -1,5 +1,6 @@
-//! Who may read what this node measures: whoever a role allows it. Servers and administrators, who may do everything, are
-//! known by their certificates.
+//! Kubelet API authentication and authorization for bearer tokens, through TokenReview and SubjectAccessReview. Tokens
+//! give read access to metrics, stats, pods and configuration as RBAC allows. API servers and administrators have full
+//! access through their client certificates.
 
 use super::status_error;
 use crate::context::NodeContext;
@@ -12,26 +13,28 @@ use std::time::{Duration, Instant};
 use trireme_client::Error;
 use trireme_model::kinds;
 
-/// A decision counts for so long, as the kubelet's refusals do: who asks every few seconds costs the API little.
+/// How long a decision is cached, matching the kubelet's TTL for denials. This keeps frequent scrapes cheap for the API
+/// server.
 const CACHE_TTL: Duration = Duration::from_secs(30);
-/// Decisions kept: more callers than that ask the API each time.
+/// Maximum number of cached decisions. Further callers are reviewed on every request.
 const MAX_CACHE_ENTRIES: usize = 256;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Decision {
     Allowed,
-    /// The token is nobody's.
+    /// The token is not valid.
     Unauthenticated,
     Forbidden(String),
 }
 
-/// Decisions by token and by what it was shown for.
+/// Cache of decisions by token and subresource.
 #[derive(Default)]
 pub(crate) struct TokenAuthorizer {
     cache: Mutex<BTreeMap<(String, &'static str), (Instant, Decision)>>,
 }
 
-/// Parts of `nodes`, of which a role has to allow one. None: no role is enough.
+/// Returns the subresources of `nodes` that authorize a path. Access to any one suffices. Empty means that no token can
+/// access the path.
 fn required_subresources(path: &str) -> &'static [&'static str] {
     match path.trim_start_matches('/').split('/').next() {
         Some("metrics") => &["metrics"],
@@ -51,13 +54,13 @@ fn bearer(headers: &HeaderMap) -> Option<&str> {
 
 impl TokenAuthorizer {
     fn cache(&self) -> MutexGuard<'_, BTreeMap<(String, &'static str), (Instant, Decision)>> {
-        // A panic while holding it leaves the map as it was.
+        // Ignore poisoning: a panic under the lock leaves the map consistent.
         self.cache
             .lock()
             .unwrap_or_else(|poison| poison.into_inner())
     }
 
-    /// The refusal to answer with, unless the caller's token opens this path.
+    /// Checks that the caller's token authorizes this request. On failure, returns the error response.
     pub async fn check(
         &self,
         context: &NodeContext,
@@ -101,7 +104,7 @@ impl TokenAuthorizer {
     }
 }
 
-/// Asks the API whose token it is, and what he may do.
+/// Authenticates the token with a TokenReview and authorizes its user with SubjectAccessReviews.
 async fn decide(
     context: &NodeContext,
     token: &str,

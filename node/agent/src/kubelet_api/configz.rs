@@ -1,4 +1,4 @@
-//! `/configz`: this node's settings, as far as a kubelet has the same.
+//! `/configz`: reports the node's settings that have a KubeletConfiguration equivalent.
 
 use crate::config::AgentConfig;
 use crate::host::machine;

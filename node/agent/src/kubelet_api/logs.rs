@@ -1,4 +1,4 @@
-//! Containers' logs: CRI lines read back, across rotated files, followed to the container's end.
+//! `/containerLogs`: streams CRI log files across rotations and, with `follow`, until the container exits.
 
 use super::{Server, status_error};
 use crate::context::pod_index::{PodHandle, PodSnapshot};
@@ -23,11 +23,11 @@ use tokio::io::unix::AsyncFd;
 use tokio::sync::mpsc;
 use trireme_node_lifecycle::Instance;
 
-/// Pieces of a log on their way to the client; a slow client stops the reading.
+/// Number of chunks buffered for the client. A slow client applies backpressure to the reader.
 const MAX_BUFFERED_CHUNKS: usize = 16;
-/// A line that is longer is sent in parts.
+/// An unterminated line that exceeds this size is discarded.
 const LINE_MAX_BYTES: usize = 256 * 1024;
-/// A follower looks at the file this often even if the kernel told it of no change.
+/// With `follow`, the file is polled at this interval even without an inotify event.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 fn is_true(value: &str) -> bool {
@@ -35,7 +35,7 @@ fn is_true(value: &str) -> bool {
 }
 
 impl LogOptions {
-    /// From the query of the kubelet's API.
+    /// Parses the query string of a kubelet log request.
     pub fn from_query(query: &str, now: Timestamp) -> Result<LogOptions, String> {
         let mut options = LogOptions::default();
         for (name, value) in form_urlencoded::parse(query.as_bytes()) {
@@ -94,7 +94,7 @@ fn attempt_of(id: Option<&String>) -> Option<u32> {
     container_id::parse(id).map(|(_, _, attempt)| attempt)
 }
 
-/// Which instance's log is wanted; an error in the kubelet's words.
+/// Selects the container attempt whose log is requested. Errors use the kubelet's messages.
 fn select_attempt(
     snapshot: &PodSnapshot,
     pod: &str,
@@ -132,7 +132,7 @@ fn select_attempt(
         .ok_or_else(|| format!("container {container:?} in pod {pod:?} is terminated"))
 }
 
-/// Whether that instance can still write.
+/// Returns true if this container attempt is running and can still write to its log.
 fn is_running(snapshot: &PodSnapshot, container: &str, attempt: u32) -> bool {
     matches!(
         snapshot.runtime.container(container).instance,
@@ -140,7 +140,7 @@ fn is_running(snapshot: &PodSnapshot, container: &str, attempt: u32) -> bool {
     )
 }
 
-/// Answers a request for a log, over WebSocket where the client asks for that.
+/// Serves a log request, over WebSocket if the client requests an upgrade.
 pub(crate) fn serve<B>(
     server: &Server,
     request: Request<B>,
@@ -170,7 +170,7 @@ pub(crate) fn serve<B>(
     response
 }
 
-/// Begins to read a log; what is read comes out of the channel.
+/// Starts reading a log and returns the channel that receives its chunks.
 fn start_reader(
     server: &Server,
     namespace: &str,
@@ -205,14 +205,14 @@ fn start_reader(
     Ok(chunks)
 }
 
-/// A reader of one log file: complete lines out, the rest kept.
+/// Reads complete lines from one log file and buffers the remainder.
 struct Lines {
     file: File,
     rest: Vec<u8>,
 }
 
 impl Lines {
-    /// Reads what is there now; false when nothing was.
+    /// Reads one chunk. Returns whether any data was read and whether the byte limit allows more output.
     fn read(&mut self, formatter: &mut Formatter, out: &mut Vec<u8>) -> io::Result<(bool, bool)> {
         let mut buffer = vec![0; CHUNK_BYTES];
         let count = self.file.read(&mut buffer)?;
@@ -230,7 +230,7 @@ impl Lines {
         }
         self.rest.drain(..begin);
         if self.rest.len() > LINE_MAX_BYTES {
-            // No line of ours: the shim cuts them far shorter.
+            // The shim splits lines at a much smaller size, so it did not write this one.
             self.rest.clear();
         }
         Ok((true, true))
@@ -247,7 +247,7 @@ async fn read(
 ) -> io::Result<()> {
     let tail = options.tail_lines;
     let mut formatter = Formatter::new(options);
-    // Before the first read: what is written after it is told of.
+    // Start watching before the first read, so that no later write is missed.
     let mut changes = match (&follow, path.parent()) {
         (Some(_), Some(directory)) => Some(DirectoryWatch::new(directory)?),
         _ => None,
@@ -267,7 +267,7 @@ async fn read(
         return Ok(());
     };
     loop {
-        // Asked before reading: what was written before the end is read after it.
+        // Check the state before reading, so that everything written before the exit is read.
         let running = is_running(&handle.snapshot.borrow_and_update(), container, attempt);
         if let Some(lines) = &mut current
             && !drain(lines, &mut formatter, sender).await?
@@ -280,7 +280,7 @@ async fn read(
             .map(|m| m.ino());
         let named = std::fs::metadata(path).ok().map(|m| m.ino());
         if named.is_some() && named != opened {
-            // Rotated: the old file was read to its end, once more after the name had moved.
+            // The log was rotated. Drain the old file once more, since it may have grown before the rename.
             if let Some(lines) = &mut current
                 && !drain(lines, &mut formatter, sender).await?
             {
@@ -304,7 +304,7 @@ async fn read(
         tokio::select! {
             () = changed => {}
             ended = handle.snapshot.changed() => if ended.is_err() {
-                // The pod is gone: whatever is left was written before.
+                // The pod was deleted. Send the remaining output.
                 if let Some(lines) = &mut current {
                     drain(lines, &mut formatter, sender).await?;
                 }
@@ -316,7 +316,7 @@ async fn read(
     }
 }
 
-/// Sends everything the file has now; false when the client is gone or has enough.
+/// Sends the file's remaining content. Returns false if the client disconnected or the byte limit was reached.
 async fn drain(
     lines: &mut Lines,
     formatter: &mut Formatter,
@@ -337,7 +337,7 @@ async fn drain(
     }
 }
 
-/// Tells of changes in a directory.
+/// An inotify watch on a directory.
 struct DirectoryWatch {
     events: AsyncFd<std::os::fd::OwnedFd>,
 }
@@ -349,8 +349,7 @@ impl DirectoryWatch {
             | inotify::WatchFlags::CREATE
             | inotify::WatchFlags::MOVED_TO;
         inotify::add_watch(&events, directory, flags)?;
-        // SAFETY: the descriptor is owned by what is registered, open as long as that lives, and
-        // always the same one.
+        // SAFETY: the `AsyncFd` owns the descriptor, so it stays open and unchanged for as long as it is registered.
         let events = unsafe { AsyncFd::register(events)? };
         Ok(DirectoryWatch { events })
     }
@@ -360,7 +359,7 @@ impl DirectoryWatch {
             return;
         };
         let mut buffer = [0; 4096];
-        // What exactly changed does not matter; the descriptor has to be emptied.
+        // Drain the descriptor. The individual events do not matter.
         while rustix::io::read(ready.get_inner(), &mut buffer).is_ok_and(|count| count > 0) {}
         ready.clear_ready();
     }

@@ -1,11 +1,11 @@
-//! What runs here and what it uses, in Prometheus' text form under the names of the kubelet and of cAdvisor.
+//! Prometheus metrics for the node, pods and containers, under the kubelet's and cAdvisor's metric names.
 
 use super::usage::{ContainerUsage, Interface, PodUsage, UsageSnapshot};
 use jiff::Timestamp;
 use trireme_container::Stats;
 use trireme_metrics::{Encoder, Labels, MetricType};
 
-/// A page of series, all measured at one moment.
+/// A metrics page whose samples share one timestamp.
 struct Page {
     text: String,
     at_ms: i64,
@@ -23,7 +23,7 @@ impl Page {
         }
     }
 
-    /// What containers use.
+    /// Appends the CPU and memory usage of each container.
     fn containers(&mut self, measured: &UsageSnapshot) {
         let cpu = containers(measured).map(|(labels, it)| (labels, seconds(it.stats.cpu_usage_ns)));
         self.family(
@@ -60,7 +60,7 @@ impl Page {
 const CPU: &str = "Cumulative CPU time consumed, in core-seconds.";
 const MEMORY: &str = "Current working set, in bytes.";
 
-/// Every container, with the kubelet's labels.
+/// Returns every container with the kubelet's labels.
 fn containers(measured: &UsageSnapshot) -> impl Iterator<Item = (Labels, &ContainerUsage)> {
     measured.pods.iter().flat_map(|pod| {
         pod.containers.iter().map(move |container| {
@@ -78,7 +78,7 @@ fn seconds(cpu_ns: u64) -> f64 {
     cpu_ns as f64 / 1e9
 }
 
-/// `/metrics`: of the agent itself, and what containers use, which the first release has only there.
+/// Renders `/metrics`: the agent's own metrics plus container usage, which the first release exposes only at this path.
 pub(crate) fn agent(measured: &UsageSnapshot) -> String {
     let mut page = Page::new(measured.at);
     let containers = measured
@@ -106,7 +106,7 @@ pub(crate) fn agent(measured: &UsageSnapshot) -> String {
     page.text
 }
 
-/// `/metrics/resource`: what autoscalers ask for.
+/// Renders `/metrics/resource`, the resource metrics used for autoscaling.
 pub(crate) fn resource(measured: &UsageSnapshot) -> String {
     let mut page = Page::new(measured.at);
     let pods = || {
@@ -151,7 +151,7 @@ pub(crate) fn resource(measured: &UsageSnapshot) -> String {
         MEMORY,
         pods().map(|(labels, stats)| (labels, stats.memory_working_set_bytes as f64)),
     );
-    // The second name is the older one.
+    // `scrape_error` is the older name.
     for name in ["resource_scrape_error", "scrape_error"] {
         let help = "1 if there was an error while getting container metrics, 0 otherwise.";
         let value = f64::from(u8::from(measured.incomplete));
@@ -170,7 +170,7 @@ struct Row<'a> {
 }
 
 impl Row<'_> {
-    /// `more` goes first: the labels are in their order.
+    /// Returns the row's labels plus `more`, sorted by name.
     fn labels(&self, more: &[(&str, &str)]) -> Labels {
         let of_pod =
             |field: fn(&PodUsage) -> &String| self.pod.map_or("", |pod| field(pod).as_str());
@@ -188,7 +188,8 @@ impl Row<'_> {
     }
 }
 
-/// `/metrics/cadvisor`: what dashboards ask for. The machine, every pod and every container have a row each.
+/// Renders `/metrics/cadvisor`, which dashboards use. It has one row for the machine and one for each pod and
+/// container.
 pub(crate) fn cadvisor(measured: &UsageSnapshot, cores: usize) -> String {
     let mut page = Page::new(measured.at);
     let mut rows: Vec<(Row<'_>, Stats)> = Vec::new();

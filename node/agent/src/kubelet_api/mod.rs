@@ -1,7 +1,7 @@
-//! The kubelet API, the agent's HTTPS server: what the API servers ask of a node.
+//! The kubelet API: the agent's HTTPS server for logs, exec, attach, port forwarding and metrics.
 //!
-//! API servers and administrators get in by certificates of the cluster's authority; others may read what is measured,
-//! where a role allows it.
+//! API servers and administrators authenticate with client certificates from the cluster CA. Other clients can read
+//! metrics and stats with a bearer token, if RBAC allows it.
 
 mod auth;
 mod configz;
@@ -35,14 +35,14 @@ use trireme_model::typed::Written;
 use trireme_network::PodNetwork;
 use trireme_stream::Sessions;
 
-/// Connections at once; the three API servers keep one per log, exec and forward.
+/// Limit on concurrent connections. API servers use one for each log, exec and port-forward stream.
 const MAX_CONNECTIONS: usize = 1024;
-/// A peer that has not finished its handshake or its request's head by then never will.
+/// Timeout for the TLS handshake and for reading the request headers.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Pause after the listener failed, which happens when descriptors run out.
+/// Delay after `accept` fails, for example when file descriptors are exhausted.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// Who may ask: administrators, and API servers by the names that their certificates carry.
+/// Client certificate groups with full access. `USERS` lists the API servers' user names, which also have it.
 const GROUPS: &[&str] = &["system:masters"];
 const USERS: &[&str] = &[
     "system:kube-apiserver",
@@ -50,7 +50,7 @@ const USERS: &[&str] = &[
     "kube-apiserver-kubelet-client",
 ];
 
-/// An error as a Kubernetes Status, which API servers pass on as it is.
+/// Returns an error response with a Kubernetes Status body, which API servers forward unchanged.
 pub(crate) fn status_error(code: StatusCode, reason: &str, message: String) -> Response<Body> {
     let mut response = document(&json!({
         "kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Failure",
@@ -60,7 +60,7 @@ pub(crate) fn status_error(code: StatusCode, reason: &str, message: String) -> R
     response
 }
 
-/// The server's TLS configuration: certificates of the cluster's authority are asked for.
+/// Builds the server's TLS configuration, which requests a client certificate from the cluster CA.
 pub(crate) fn tls(config: &AgentConfig) -> Result<Arc<rustls::ServerConfig>, AgentError> {
     let failed =
         |what: &str, error: &dyn std::fmt::Display| AgentError::Tls(format!("{what}: {error}"));
@@ -74,7 +74,7 @@ pub(crate) fn tls(config: &AgentConfig) -> Result<Arc<rustls::ServerConfig>, Age
     Ok(Arc::new(server_config))
 }
 
-/// Whether the certificate is one of those that may ask.
+/// Returns true if the certificate belongs to an API server or an administrator.
 fn is_privileged(certificate: &CertificateDer<'_>) -> bool {
     let Ok((_, parsed)) = x509_parser::parse_x509_certificate(certificate) else {
         return false;
@@ -89,7 +89,7 @@ fn is_privileged(certificate: &CertificateDer<'_>) -> bool {
     user || group
 }
 
-/// What every request may need.
+/// State shared by all kubelet API requests.
 pub(crate) struct Server {
     pub context: Arc<NodeContext>,
     pub pods: Arc<PodIndex>,
@@ -101,7 +101,7 @@ pub(crate) struct Server {
     pub shutdown: CancellationToken,
 }
 
-/// Serves until `shutdown`.
+/// Serves the kubelet API until `shutdown`.
 pub(crate) async fn serve(
     context: Arc<NodeContext>,
     pods: Arc<PodIndex>,
@@ -158,7 +158,7 @@ pub(crate) async fn serve(
 }
 
 async fn connection(server: Arc<Server>, acceptor: TlsAcceptor, stream: TcpStream) {
-    // Small frames of terminals must not wait for each other.
+    // Disable Nagle's algorithm, which would delay small terminal frames.
     let _ = stream.set_nodelay(true);
     let stream = match tokio::time::timeout(HEADER_TIMEOUT, acceptor.accept(stream)).await {
         Ok(Ok(stream)) => stream,

@@ -1,4 +1,4 @@
-//! `/logs/`: the machine's own log files.
+//! `/logs/`: serves the host's log files.
 
 use crate::host::safe_open;
 use crate::http_response::{Body, text};
@@ -12,12 +12,12 @@ use std::path::Path;
 use tokio_util::io::ReaderStream;
 
 pub(super) const DIRECTORY: &str = "/var/log";
-/// Names of one directory that are listed: more than anybody reads.
+/// Maximum number of entries in a directory listing.
 const MAX_ENTRIES: usize = 10_000;
-/// What is left means nothing to an address or to HTML.
+/// Characters to percent-encode. The remaining ones are safe in both URLs and HTML.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'.').remove(b'-').remove(b'_');
 
-/// A file in `root`, or the names in a directory there.
+/// Serves a file below `root`, or a listing if the path is a directory.
 pub(super) fn serve(root: &Path, path: &str, query: Option<&str>) -> Response<Body> {
     let mut params = form_urlencoded::parse(query.unwrap_or_default().as_bytes());
     if params.any(|(name, _)| name == "query") {

@@ -1,4 +1,4 @@
-//! exec, attach, port-forward, and tunnels for the API's `proxy`.
+//! Streaming endpoints: exec, attach, port-forward, and the tunnel behind the API server's `proxy` subresource.
 
 use super::Server;
 use crate::context::pod_index::PodSnapshot;
@@ -18,10 +18,10 @@ use trireme_stream::{
     TerminalSize,
 };
 
-/// Terminal sizes waiting to be set; the last one counts, so few are enough.
+/// Capacity of the terminal resize queue. It is small because only the latest size matters.
 const RESIZE_QUEUE_CAPACITY: usize = 4;
 
-/// The identifier of a container's live instance.
+/// Returns the pod and the runtime ID of its running container.
 fn running_container(
     server: &Server,
     namespace: &str,
@@ -62,7 +62,7 @@ fn failed(error: impl std::fmt::Display) -> BackendError {
     BackendError(error.to_string())
 }
 
-/// Carries sizes to a terminal until either end is gone.
+/// Forwards resize events to a terminal until the client disconnects.
 fn resize(terminal: Option<Terminal>) -> Option<mpsc::Sender<TerminalSize>> {
     let terminal = terminal?;
     let (sender, mut sizes) = mpsc::channel::<TerminalSize>(RESIZE_QUEUE_CAPACITY);
@@ -167,7 +167,7 @@ impl ExecBackend for Attach {
             stdout: stdout.map(|stream| Box::into_pin(stream) as _),
             stderr: stderr.map(|stream| Box::into_pin(stream) as _),
             resize: resize(terminal),
-            // The container's own exit code is in its status, not in the attachment's.
+            // Always report 0 for an attach session. The container's exit code is in its status.
             exit: Box::pin(async move {
                 handle.ended().await;
                 Ok(0)
@@ -176,7 +176,7 @@ impl ExecBackend for Attach {
     }
 }
 
-/// Joins a container's own streams.
+/// Attaches to a container's stdin, stdout and stderr.
 pub(crate) fn attach<B>(
     server: &Server,
     request: Request<B>,
@@ -205,7 +205,7 @@ pub(crate) fn attach<B>(
 }
 
 struct Forward {
-    /// None: the node's own namespace.
+    /// The pod's network namespace, or `None` for the host's.
     netns: Option<PathBuf>,
 }
 
@@ -213,14 +213,14 @@ impl PortForwardBackend for Forward {
     type Stream = TcpStream;
 
     async fn connect(&self, port: u16) -> Result<TcpStream, BackendError> {
-        // Whoever listens at ::1 alone is found, too; of two refusals the first is told.
+        // Fall back to `::1` for servers that listen only there. If both fail, report the IPv4 error.
         let connect = move || {
             std::net::TcpStream::connect((Ipv4Addr::LOCALHOST, port)).or_else(|first| {
                 std::net::TcpStream::connect((Ipv6Addr::LOCALHOST, port)).map_err(|_| first)
             })
         };
         let netns = self.netns.clone();
-        // A socket belongs to the namespace in which it was made, also after its thread has left.
+        // A socket stays in the network namespace where it was created, even after the thread leaves it.
         let connected = tokio::task::spawn_blocking(move || match netns {
             Some(netns) => trireme_network::run_in(&netns, connect),
             None => Ok(connect()),
@@ -238,7 +238,7 @@ impl PortForwardBackend for Forward {
     }
 }
 
-/// Opens connections to the pod's own loopback.
+/// Forwards connections to the pod's loopback interface.
 pub(crate) fn port_forward<B>(
     server: &Server,
     request: Request<B>,
@@ -274,7 +274,7 @@ pub(crate) fn port_forward<B>(
     ))
 }
 
-/// Carries one connection to a port of the pod's address, as other pods reach it.
+/// Tunnels one connection to a port on the pod IP, the address that other pods use.
 pub(crate) async fn tunnel<B>(
     server: &Server,
     request: Request<B>,

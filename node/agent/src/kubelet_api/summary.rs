@@ -1,4 +1,4 @@
-//! `/stats/summary`: the kubelet's summary of what is used.
+//! `/stats/summary`: the kubelet's Summary API for resource usage.
 
 use super::usage::UsageSnapshot;
 use crate::context::NodeContext;
@@ -8,7 +8,7 @@ use trireme_container::Stats;
 use trireme_model::meta::micro_timestamp;
 
 pub(crate) fn summary(context: &NodeContext, measured: &UsageSnapshot) -> Value {
-    // Rates are made of these times: whole seconds would be too coarse.
+    // Clients compute rates from these timestamps, so whole seconds would be too coarse.
     let now = micro_timestamp(measured.at);
     let started = |at: Option<Timestamp>| at.map(micro_timestamp);
     let cpu = |used: u64, rate: u64| json!({"time": now, "usageNanoCores": rate, "usageCoreNanoSeconds": used});

@@ -1,4 +1,4 @@
-//! What the node, its pods and their containers use, read when somebody asks.
+//! Collects the resource usage of the node, its pods and their containers on demand.
 
 use crate::context::pod_index::PodIndex;
 use crate::host::machine::{self, Load};
@@ -9,7 +9,7 @@ use std::sync::{Mutex, MutexGuard};
 use trireme_container::Runtime;
 use trireme_container::{Cgroup, Stats};
 
-/// Rates are computed over at least this long.
+/// Minimum window for computing a CPU usage rate.
 const MIN_RATE_WINDOW: SignedDuration = SignedDuration::from_millis(500);
 
 struct Sample {
@@ -18,20 +18,20 @@ struct Sample {
     rate_nano: u64,
 }
 
-/// Earlier measurements, for rates: one of each container and pod that runs, and the node's.
+/// The previous CPU sample of the node and of each running pod and container, for computing rates.
 #[derive(Default)]
 pub(crate) struct Usage {
     samples: Mutex<BTreeMap<String, Sample>>,
 }
 
-/// Everything at one moment.
+/// A snapshot of all resource usage.
 pub(crate) struct UsageSnapshot {
     pub at: Timestamp,
     pub node: Option<Load>,
-    /// Nano-CPUs in use.
+    /// The node's CPU usage in nanocores.
     pub node_rate: u64,
     pub pods: Vec<PodUsage>,
-    /// Something that runs could not be read.
+    /// True if the stats of the node or of a running pod or container could not be read.
     pub incomplete: bool,
 }
 
@@ -44,7 +44,7 @@ pub(crate) struct PodUsage {
     pub stats: Stats,
     pub rate_nano: u64,
     pub containers: Vec<ContainerUsage>,
-    /// None of a pod that has the node's.
+    /// Empty for `hostNetwork` pods.
     pub interfaces: Vec<Interface>,
 }
 
@@ -58,7 +58,7 @@ pub(crate) struct ContainerUsage {
     pub rate_nano: u64,
 }
 
-/// Traffic of one network interface in a pod, seen from there.
+/// Traffic counters of a network interface, as seen from inside the pod.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Interface {
     pub name: String,
@@ -75,13 +75,13 @@ pub(crate) struct Traffic {
 
 impl Usage {
     fn samples(&self) -> MutexGuard<'_, BTreeMap<String, Sample>> {
-        // A panic while holding it leaves the map as it was.
+        // Ignore poisoning: a panic under the lock leaves the map consistent.
         self.samples
             .lock()
             .unwrap_or_else(|poison| poison.into_inner())
     }
 
-    /// Nano-CPUs in use since the last measurement, or since the start where this is the first.
+    /// Returns the CPU usage in nanocores since the previous sample, or since `started` for the first one.
     fn rate(&self, id: &str, cpu_ns: u64, started: Timestamp, now: Timestamp) -> u64 {
         let mut samples = self.samples();
         let last = samples.entry(id.to_owned()).or_insert(Sample {
@@ -168,7 +168,7 @@ impl Usage {
                 Err(_) => measured.incomplete = true,
             }
         }
-        // What is gone needs no rate any more.
+        // Drop the samples of pods and containers that are not running.
         let is_running = |id: &String| {
             let mut pods = measured.pods.iter();
             id == "/"
@@ -179,7 +179,7 @@ impl Usage {
     }
 }
 
-/// Reads the kernel's table of a network namespace; the loopback interface is nobody's traffic.
+/// Parses `/proc/<pid>/net/dev`, skipping the loopback interface.
 fn interfaces(table: &str) -> Vec<Interface> {
     let read = |line: &str| {
         let (name, numbers) = line.split_once(':')?;

@@ -1,17 +1,17 @@
-//! Which pods' connections are led through a proxy, and which of their connections: through a sidecar, or through the node's
-//! proxy (`ambient`).
+//! Sidecar traffic interception: determines which pods, and which of their connections, are redirected to a sidecar.
+//! For the node proxy, see `ambient`.
 
 use k8s_openapi::api::core::v1::{Container, Pod};
 use trireme_network::{AnnotationError, Interception};
 
-/// The container that the injection adds.
+/// Name of the injected sidecar container.
 const PROXY_CONTAINER: &str = "istio-proxy";
-/// Set by whoever injected the proxy.
+/// Annotation that the sidecar injector sets.
 const STATUS_ANNOTATION: &str = "sidecar.istio.io/status";
-/// The proxy's role in a gateway, which nothing is led through: clients connect to it.
+/// The proxy's role argument in a gateway. Gateways are not intercepted, because clients connect to them directly.
 const GATEWAY_ROLE: &str = "router";
 
-/// Whether a proxy was injected that takes over the pod's connections.
+/// Returns true if the pod has an injected sidecar that intercepts its connections.
 pub(crate) fn is_intercepted(pod: &Pod) -> bool {
     let Some(spec) = &pod.spec else { return false };
     let annotations = pod.metadata.annotations.as_ref();
@@ -32,10 +32,10 @@ pub(crate) fn is_intercepted(pod: &Pod) -> bool {
     containers.any(|container| container.name == PROXY_CONTAINER && !is_gateway(container))
 }
 
-/// The rules for the pod, if it has a proxy.
+/// Returns the pod's interception rules, or `None` if it has no sidecar.
 ///
 /// # Errors
-/// An annotation that cannot be followed.
+/// Fails if a traffic annotation is invalid.
 pub(crate) fn rules_for(pod: &Pod) -> Result<Option<Interception>, AnnotationError> {
     if !is_intercepted(pod) {
         return Ok(None);
@@ -66,7 +66,7 @@ mod tests {
         let sidecar = json!([{"name": "istio-proxy", "args": ["proxy", "sidecar"], "restartPolicy": "Always"}]);
         let injected = json!({"initContainers": sidecar, "containers": app});
         assert!(is_intercepted(&pod(status.clone(), injected.clone())));
-        // Not by the name alone, nor by the annotation alone.
+        // Neither the container name nor the annotation is sufficient alone.
         assert!(!is_intercepted(&pod(json!({}), injected)));
         assert!(!is_intercepted(&pod(
             status.clone(),

@@ -1,4 +1,4 @@
-//! Keeps the host's own firewall told of pods.
+//! Keeps rules that allow pod traffic in the host's firewall.
 
 use crate::network::NodeNetwork;
 use std::sync::Arc;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use trireme_network::{NetworkError, firewall};
 
-/// Docker and firewalld write their rules anew when they start.
+/// Resync interval. Docker and firewalld rewrite their rules when they start.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 
 pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) {
@@ -37,7 +37,7 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
                     );
                 }
             }
-            // Once, not every time.
+            // Log only the first of consecutive failures.
             Ok(Err(error)) if !failed => {
                 failed = true;
                 tracing::error!(%error, "failed to update the host firewall; it may block pod traffic");

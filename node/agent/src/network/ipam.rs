@@ -15,7 +15,7 @@ pub(crate) fn recorded_cidr(file: &Path) -> Option<Cidr> {
 }
 
 impl NodeNetwork {
-    /// The node's own addresses; of the second nobody hears unless the cluster has its family.
+    /// Returns the node's IP addresses. The secondary one is included only in a dual-stack cluster.
     pub fn addresses(&self) -> Addresses {
         let first = self.context.config.internal_ip;
         let has_both = self.ipv6.borrow().is_some() && self.context.config.ipv4_cidrs().is_some();
@@ -23,13 +23,13 @@ impl NodeNetwork {
         Addresses { first, second }
     }
 
-    /// Whether the node has a range of each family that its pods cannot do without.
+    /// Returns true if the node has a pod CIDR for each IP family that its pods require.
     fn has_pod_cidrs(&self) -> bool {
         (self.ipv4_pod_cidr.borrow().is_some() || self.context.config.ipv4_cidrs().is_none())
             && (self.ipv6.borrow().is_some() || self.context.config.internal_ip.is_ipv4())
     }
 
-    /// Waits until the node has its pod ranges, and answers that of IPv4: none where the cluster has IPv6 alone.
+    /// Waits until the node has its pod CIDRs. Returns the IPv4 one, or `None` in an IPv6-only cluster.
     pub async fn pod_cidr(&self) -> Option<Cidr> {
         let (mut range, mut ipv6) = (self.ipv4_pod_cidr.subscribe(), self.ipv6.subscribe());
         while !self.has_pod_cidrs() {
@@ -42,7 +42,7 @@ impl NodeNetwork {
         *range.borrow()
     }
 
-    /// Takes an address of each family for a pod; waits until the node has its ranges.
+    /// Allocates a pod IP in each IP family, after waiting for the node's pod CIDRs.
     pub async fn allocate(&self, uid: &str) -> Result<Addresses, String> {
         let range = self.pod_cidr().await;
         let ipv6 = *self.ipv6.borrow();
@@ -64,7 +64,8 @@ impl NodeNetwork {
         Ok(Addresses { first, second })
     }
 
-    /// The pool of a range, made from the pods that exist where it is not the one that was kept.
+    /// Returns the address pool for a CIDR. If the cached pool is for another CIDR, rebuilds it from the existing pod
+    /// networks.
     fn pool_of<'a, A: Address>(
         &self,
         cached: &'a mut Option<AddressPool<A>>,
@@ -81,7 +82,7 @@ impl NodeNetwork {
         Ok(cached.insert(pool))
     }
 
-    /// Gives a pod's addresses back.
+    /// Releases a pod's IP addresses.
     pub fn release(&self, uid: &str) {
         if let Some(pool) = lock(&self.pool).as_mut() {
             pool.release(uid);
@@ -92,14 +93,14 @@ impl NodeNetwork {
     }
 }
 
-/// That of a node's pod ranges, wherever it stands among them.
+/// Returns the node's IPv4 pod CIDR, whether it is primary or secondary.
 fn ipv4_pod_cidr(node: &Node) -> Option<String> {
     let spec = node.spec.as_ref()?;
     let mut all = spec.pod_cidr.iter().chain(spec.pod_cidrs.iter().flatten());
     all.find(|range| !range.contains(':')).cloned()
 }
 
-/// Keeps the node's pod ranges, on disk too.
+/// Tracks the pod CIDRs in the Node object and checkpoints them.
 pub(crate) async fn watch_pod_cidrs(
     network: Arc<NodeNetwork>,
     file: PathBuf,
@@ -109,7 +110,7 @@ pub(crate) async fn watch_pod_cidrs(
     loop {
         let now = node.borrow_and_update().clone();
         if let Some(now) = &now {
-            // First: pods that wait for the range of IPv4 are to have both.
+            // Apply IPv6 first, so that pods waiting for the IPv4 CIDR get both addresses.
             ipv6::update_from_node(&network, now).await;
         }
         let text = now.and_then(|node| ipv4_pod_cidr(&node));

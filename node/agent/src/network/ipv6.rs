@@ -1,7 +1,7 @@
-//! What this node knows of the cluster's IPv6.
+//! The cluster's IPv6 CIDRs on this node.
 //!
-//! Servers write the ranges into a node's object: when it joins, or later, where the cluster had IPv4 alone until then. The
-//! node keeps them on disk, so that its pods get addresses of them also while no server answers.
+//! The control plane writes them to the Node object when the node joins, or later when an IPv4 cluster becomes
+//! dual-stack. The node checkpoints them, so that pods get IPv6 addresses even while no API server is reachable.
 
 use crate::host::checkpoint;
 use crate::network::NodeNetwork;
@@ -15,15 +15,15 @@ const FILE: &str = "ipv6.json";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Ipv6Cidrs {
-    /// This node's pods.
+    /// This node's pod CIDR.
     pub pods: Cidr<Ipv6Addr>,
-    /// All pods.
+    /// The CIDR of all pods in the cluster.
     pub cluster: Cidr<Ipv6Addr>,
     pub services: Cidr<Ipv6Addr>,
 }
 
 impl Ipv6Cidrs {
-    /// Reads the ranges in the order of the fields, with commas between them.
+    /// Parses the comma-separated CIDRs, in field order.
     fn read(text: &str) -> Option<Ipv6Cidrs> {
         let mut ranges = text.split(',').map(|range| range.parse().ok());
         Some(Ipv6Cidrs {
@@ -34,7 +34,7 @@ impl Ipv6Cidrs {
     }
 }
 
-/// The ranges as the node's object has them; `None` where the cluster has IPv4 alone.
+/// Returns the comma-separated IPv6 CIDRs from the Node object, or `None` in an IPv4-only cluster.
 fn cidrs_from_node(node: &Node) -> Option<String> {
     let own = node.spec.as_ref()?.pod_cidrs.as_ref()?;
     let own = own.iter().find(|range| range.contains(':'))?;
@@ -42,14 +42,14 @@ fn cidrs_from_node(node: &Node) -> Option<String> {
     Some(format!("{own},{all}"))
 }
 
-/// What an earlier agent kept.
+/// Restores the CIDRs that the previous agent checkpointed.
 pub(crate) async fn restore(data: &Path) -> Option<Ipv6Cidrs> {
     let text: String = checkpoint::read_json(&data.join(FILE))?;
     let ipv6 = Ipv6Cidrs::read(&text)?;
     enable_forwarding().await.then_some(ipv6)
 }
 
-/// Takes up what the node's object says.
+/// Applies the IPv6 CIDRs from the Node object.
 pub(crate) async fn update_from_node(network: &NodeNetwork, node: &Node) {
     let Some(text) = cidrs_from_node(node) else {
         return;
@@ -67,11 +67,11 @@ pub(crate) async fn update_from_node(network: &NodeNetwork, node: &Node) {
     }
     tracing::info!(pods = %ipv6.pods, "IPv6 is enabled for new pods");
     network.ipv6.send_replace(Some(ipv6));
-    // Its own address belongs into its status from now on.
+    // The node status must now include the node's IPv6 address.
     network.context.node_changed.notify_one();
 }
 
-/// Has the machine pass packets of IPv6 on; false where it cannot.
+/// Enables IPv6 forwarding on the host. Returns false on failure.
 async fn enable_forwarding() -> bool {
     let set = tokio::task::spawn_blocking(PodNetwork::forward_ipv6).await;
     let error = match set {
@@ -86,7 +86,7 @@ async fn enable_forwarding() -> bool {
     false
 }
 
-/// A pod's addresses as they were written down.
+/// Parses a pod's checkpointed IP addresses.
 pub(crate) fn addresses(ip: &str, second: Option<&str>) -> Option<Addresses> {
     Addresses::read([ip].into_iter().chain(second))
 }
@@ -110,7 +110,7 @@ mod tests {
         assert_eq!(ipv6.pods.to_string(), "fd42:0:0:1::/64");
         assert_eq!(ipv6.cluster.to_string(), "fd42::/56");
         assert_eq!(ipv6.services.to_string(), "fd43::/112");
-        // Both have to be there: they come together.
+        // Both the pod CIDR and the annotation are required. They are written together.
         assert_eq!(cidrs_from_node(&node(&both[..1], annotation)), None);
         assert_eq!(cidrs_from_node(&node(&both, json!({}))), None);
         assert_eq!(Ipv6Cidrs::read("fd42:0:0:1::/64,fd42::/56"), None);

@@ -70,7 +70,7 @@ impl NodeNetwork {
         }
     }
 
-    /// Something that keeps the node from being ready, or that it is over.
+    /// Sets or clears a component's error that keeps the node from being ready.
     pub fn set_network_problem(&self, component: &'static str, problem: Option<String>) {
         let mut problems = lock(&self.problems);
         let before = problems.clone();
@@ -83,7 +83,7 @@ impl NodeNetwork {
         }
     }
 
-    /// Why the node is not ready, if it is not.
+    /// Returns the network errors that keep the node from being ready, if any.
     pub fn network_problem(&self) -> Option<String> {
         let problems = lock(&self.problems);
         let all: Vec<String> = problems

@@ -1,4 +1,4 @@
-//! Routes to the other nodes' pods.
+//! Maintains routes to the pod CIDRs of the other nodes.
 
 use crate::network::{NodeNetwork, loadbalancer};
 use serde_json::Value;
@@ -10,11 +10,11 @@ use trireme_client::{Change, Informer, InformerOptions};
 use trireme_model::{kinds, meta};
 use trireme_network::{Addresses, NodeRoutes, PeerRoute};
 
-/// Nodes come and go seldom; this gathers a whole list into one change.
+/// Debounce delay. Nodes change rarely, and this batches a whole list into one sync.
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(50);
-/// Routes are looked at this often even if nothing changed: somebody may have removed one.
+/// Interval for resyncing unchanged routes, since another process may remove one.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
-/// Pause after routes could not be written.
+/// Delay before retrying a failed sync.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 fn peer(object: &Value) -> Option<PeerRoute> {
@@ -36,7 +36,7 @@ fn peer(object: &Value) -> Option<PeerRoute> {
     })
 }
 
-/// Follows the nodes and keeps a route to each, until `shutdown`.
+/// Watches the nodes and maintains a route to each one's pods until `shutdown`.
 pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) {
     let own_cidr = tokio::select! {
         cidr = network.pod_cidr() => cidr,
@@ -59,7 +59,7 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
         loop {
             let change = tokio::select! {
                 change = changes.recv() => change,
-                // The sender is the agent's own, which outlives this.
+                // Cannot fail, because `network` owns the sender.
                 _ = ipv6_cidrs.changed() => break,
                 () = &mut deadline => break,
                 () = shutdown.cancelled() => return,

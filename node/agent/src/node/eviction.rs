@@ -1,4 +1,4 @@
-//! Ends pods when the node runs short, and those that take more of its disk than they may.
+//! Eviction manager: evicts pods under node pressure and pods that exceed their ephemeral storage limits.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
@@ -21,9 +21,9 @@ use crate::pod::running_containers::running;
 use crate::volumes;
 use trireme_container::Runtime;
 
-/// Looking through the files of pods may take this part of the time at most.
+/// After a disk usage scan, the next one waits at least this many times the scan's duration.
 const SCAN_BACKOFF_FACTOR: u32 = 20;
-/// Longest that a pod that has to go is waited for, before another one has to.
+/// Maximum wait for an evicted pod to stop before another pod is evicted.
 const TERMINATION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What the eviction loop needs to measure pods and to reclaim resources.
@@ -34,7 +34,7 @@ pub(crate) struct EvictionManager {
     pub image_gc: Arc<ImageGc>,
 }
 
-/// What the node has now.
+/// Returns the node's available and total amounts for each eviction signal.
 pub(crate) fn observe_signals(data: &Path) -> Vec<Observation> {
     let of = |signal, pair: Option<(u64, u64)>| {
         pair.map(|(available, total)| Observation {
@@ -47,7 +47,7 @@ pub(crate) fn observe_signals(data: &Path) -> Vec<Observation> {
     let found = [
         of(Signal::Memory, machine::memory_bytes()),
         of(Signal::Disk, machine::disk_bytes(data)),
-        // Some file systems count none.
+        // Some file systems report no inode count.
         of(
             Signal::Inodes,
             machine::inodes(data).filter(|(_, total)| *total > 0),
@@ -64,7 +64,7 @@ pub(crate) async fn run(manager: Arc<EvictionManager>, shutdown: CancellationTok
             () = tokio::time::sleep(manager.context.config.eviction_period) => {}
             () = shutdown.cancelled() => return,
         }
-        // Files are many: who has looked for a second waits for twenty.
+        // Scanning files is expensive, so a scan of one second delays the next by twenty.
         if last_scan.0.elapsed() >= last_scan.1 * SCAN_BACKOFF_FACTOR {
             let began = Instant::now();
             evict_over_storage_limit(&manager).await;
@@ -74,7 +74,7 @@ pub(crate) async fn run(manager: Arc<EvictionManager>, shutdown: CancellationTok
     }
 }
 
-/// Ends the pods that take more of the disk than they may.
+/// Evicts the pods that exceed their ephemeral storage limits.
 async fn evict_over_storage_limit(manager: &Arc<EvictionManager>) {
     for (handle, snapshot) in eviction_candidates(manager) {
         if !eviction::has_storage_limit(&snapshot.pod) {
@@ -90,7 +90,7 @@ async fn evict_over_storage_limit(manager: &Arc<EvictionManager>) {
     }
 }
 
-/// Ends one pod where something is short. What no pod can give back holds up nothing else.
+/// Evicts one pod if an eviction threshold is met. A signal with no eligible pod does not block the other signals.
 async fn relieve_pressure(manager: &Arc<EvictionManager>) {
     let observations = observe_signals(&manager.context.config.data);
     for shortage in manager.context.config.eviction.shortages(&observations) {
@@ -100,13 +100,13 @@ async fn relieve_pressure(manager: &Arc<EvictionManager>) {
     }
 }
 
-/// Ends a pod for what is short, unless something else gives it back; answers whether one had to go.
+/// Evicts a pod to relieve a shortage, unless image garbage collection suffices. Returns true if a pod was evicted.
 async fn reclaim(manager: &Arc<EvictionManager>, mut shortage: Shortage) -> bool {
     let thresholds = &manager.context.config.eviction;
     let data = &manager.context.config.data;
     let on_disk = matches!(shortage.signal, Signal::Disk | Signal::Inodes);
     if on_disk {
-        // Images that nobody uses go before pods do.
+        // Remove unused images before evicting a pod.
         image_gc::remove_unused_images(&manager.image_gc).await;
         let again = thresholds.shortages(&observe_signals(data));
         match again.into_iter().find(|it| it.signal == shortage.signal) {
@@ -140,14 +140,14 @@ async fn reclaim(manager: &Arc<EvictionManager>, mut shortage: Shortage) -> bool
         .send(PodMessage::report(Report::Evicted(outcome)))
         .await;
     let mut snapshot = handle.snapshot.clone();
-    // Its worker ends with it.
+    // The wait also ends when the pod's worker exits.
     let gone = snapshot
         .wait_for(|snapshot| snapshot.runtime.outcome.is_some() && !snapshot.runtime.any_alive());
     let _ = tokio::time::timeout(TERMINATION_TIMEOUT, gone).await;
     true
 }
 
-/// Pods whose containers run, and that nobody has told to go.
+/// Returns the pods that are eligible for eviction: running and not already terminating.
 fn eviction_candidates(manager: &EvictionManager) -> Vec<(PodHandle, PodSnapshot)> {
     let all = manager.pods.all().into_iter().map(|handle| {
         let snapshot = handle.snapshot.borrow().clone();
@@ -156,7 +156,7 @@ fn eviction_candidates(manager: &EvictionManager) -> Vec<(PodHandle, PodSnapshot
     all.filter(|(_, snapshot)| {
         let runtime = &snapshot.runtime;
         let is_active = runtime.outcome.is_none() && runtime.termination.is_none();
-        // Nobody would start a static pod elsewhere.
+        // Static pods are exempt, because they would not be rescheduled.
         runtime.any_alive() && is_active && !manifest::is_static(&snapshot.pod)
     })
     .collect()
@@ -201,16 +201,16 @@ fn measure_now(manager: &EvictionManager, snapshot: &PodSnapshot, files: bool) -
     usage
 }
 
-/// Files that were counted.
+/// Disk usage counter for directory trees.
 #[derive(Default)]
 struct DiskUsage {
     files: u64,
-    /// Those with several names, by device and number.
+    /// Hard-linked files that were already counted, by device and inode.
     linked: BTreeSet<(u64, u64)>,
 }
 
 impl DiskUsage {
-    /// What a directory and all below it take of the disk. What goes while it is looked at takes nothing.
+    /// Returns the disk usage of a directory tree. Files deleted during the scan are not counted.
     fn bytes(&mut self, root: &Path) -> u64 {
         let mut bytes = 0u64;
         let mut left: Vec<PathBuf> = vec![root.to_owned()];

@@ -1,4 +1,4 @@
-//! Removing images that nobody uses when the disk fills: the kubelet's thresholds.
+//! Image garbage collection: removes unused images when disk usage exceeds the kubelet's threshold.
 
 use crate::context::NodeContext;
 use crate::context::pod_index::PodIndex;
@@ -14,9 +14,9 @@ use tokio_util::sync::CancellationToken;
 use trireme_container::Runtime;
 use trireme_node_lifecycle::EventType;
 
-/// Images are looked at this often: the kubelet's ImageGCPeriod.
+/// Interval between checks: the kubelet's `ImageGCPeriod`.
 const GC_INTERVAL: Duration = Duration::from_secs(300);
-/// Above this part of the disk in use, in percent, unused images are removed.
+/// Disk usage, in percent, at which unused images are removed.
 const HIGH_THRESHOLD_PERCENT: u64 = 85;
 
 /// The image store, and the pods and containers whose images must be kept.
@@ -34,7 +34,7 @@ fn used_percent(free: u64, total: u64) -> u64 {
     100 - free.min(total).saturating_mul(100) / total
 }
 
-/// Images and layers that containers use or are about to.
+/// Returns the images and layers that containers use or are about to use.
 fn in_use(gc: &ImageGc) -> (BTreeSet<String>, BTreeSet<PathBuf>) {
     let mut names = BTreeSet::new();
     let mut layers = BTreeSet::new();
@@ -65,7 +65,7 @@ fn in_use(gc: &ImageGc) -> (BTreeSet<String>, BTreeSet<PathBuf>) {
     (names, layers)
 }
 
-/// Looks at the disk now and then until `shutdown`.
+/// Checks disk usage periodically and removes unused images, until `shutdown`.
 pub(crate) async fn run(gc: Arc<ImageGc>, shutdown: CancellationToken) {
     loop {
         tokio::select! {
@@ -91,7 +91,7 @@ pub(crate) async fn run(gc: Arc<ImageGc>, shutdown: CancellationToken) {
     }
 }
 
-/// Removes the images that nobody uses; answers how many bytes that gave.
+/// Removes the unused images. Returns the number of bytes freed.
 pub(crate) async fn remove_unused_images(gc: &ImageGc) -> Option<u64> {
     let (names, layers) = in_use(gc);
     match gc.images.collect(&names, &layers).await {

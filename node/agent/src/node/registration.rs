@@ -1,4 +1,4 @@
-//! The Node object and its lease: this node as the cluster sees it.
+//! Node registration, node status updates and Lease heartbeats.
 
 use crate::context::NodeContext;
 use crate::devices::DeviceManager;
@@ -25,22 +25,23 @@ use trireme_model::{kinds, meta};
 use trireme_node_lifecycle::EventType;
 use trireme_node_lifecycle::eviction::Signal;
 
-/// The namespace of nodes' leases.
+/// The namespace of node Leases.
 const LEASE_NAMESPACE: &str = "kube-node-lease";
-/// How often the lease is renewed: a node is given up after 10 s of silence, so that four lost
-/// renewals are forgiven.
+/// Lease renewal interval. A node is considered lost after 10 s without a heartbeat, which tolerates four failed
+/// renewals.
 const LEASE_RENEW_INTERVAL: Duration = Duration::from_secs(2);
-/// A renewal that takes longer is also sent to another server. Together with `LEASE_RENEW_INTERVAL` it uses half of the lease.
+/// A renewal that takes longer is also sent to another server. Together with `LEASE_RENEW_INTERVAL` it uses half of the
+/// lease duration.
 const LEASE_HEDGE_DELAY: Duration = Duration::from_secs(3);
-/// What the lease says of itself.
+/// The Lease's `leaseDurationSeconds`.
 pub(crate) const LEASE_DURATION_S: u64 = 10;
-/// How often the machine is looked at.
+/// Interval for recomputing the node status.
 const STATUS_UPDATE_INTERVAL: Duration = Duration::from_secs(10);
-/// How often the status is written though nothing changed: the kubelet's nodeStatusReportFrequency.
+/// Interval for writing an unchanged status: the kubelet's `nodeStatusReportFrequency`.
 const STATUS_REPORT_S: i64 = 300;
-/// Pause after a failed registration.
+/// Delay before retrying a failed registration or status update.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// Images listed in the status: the kubelet's nodeStatusMaxImages.
+/// Maximum number of images in the status: the kubelet's `nodeStatusMaxImages`.
 const MAX_STATUS_IMAGES: usize = 50;
 /// The Kubernetes version that this node implements. Trireme's version follows it in `kubeletVersion`.
 const KUBELET_VERSION_PREFIX: &str = "v1.36.0-trireme";
@@ -61,7 +62,7 @@ struct Pressures {
     pid: bool,
 }
 
-/// The node says that it is short of what it evicts pods for.
+/// Returns the pressure conditions, which follow the eviction thresholds.
 fn pressures(reporter: &StatusReporter) -> Pressures {
     let short = reporter
         .context
@@ -210,7 +211,7 @@ fn status(
         addresses.push(json!({"type": "InternalIP", "address": ip}));
     }
     addresses.push(json!({"type": "Hostname", "address": reporter.context.config.name}));
-    // Merged by type otherwise, of which there may be two.
+    // Replace the list. A strategic merge would key it by type, and `InternalIP` can occur twice.
     addresses.push(json!({"$patch": "replace"}));
     json!({
         "addresses": addresses,
@@ -260,15 +261,15 @@ fn labels(reporter: &StatusReporter, machine: &Machine) -> Value {
     labels
 }
 
-/// Where this node keeps volumes: those who make them write it into each, so that it stays when the agent's directory
-/// becomes another one.
+/// Returns the annotation that names this node's volume directory. The provisioner copies the path into each volume, so
+/// that it stays valid if the agent's data directory changes.
 fn annotations(reporter: &StatusReporter) -> Value {
     let directory = reporter.context.config.data.join("volumes");
     let directory = std::path::absolute(&directory).unwrap_or(directory);
     json!({DIRECTORY: directory.display().to_string()})
 }
 
-/// `key=value:Effect` or `key:Effect` as a taint.
+/// Parses a taint in the format `key=value:Effect` or `key:Effect`.
 pub(crate) fn parse_taint(text: &str) -> Option<Value> {
     let (pair, effect) = text.rsplit_once(':')?;
     if !matches!(effect, "NoSchedule" | "PreferNoSchedule" | "NoExecute") {
@@ -285,7 +286,7 @@ pub(crate) fn parse_taint(text: &str) -> Option<Value> {
     Some(taint)
 }
 
-/// Creates the Node, or brings an existing one up to date; tries until it succeeds.
+/// Creates the Node or updates the existing one, retrying until it succeeds.
 async fn register(reporter: &StatusReporter, machine: &Machine) -> Value {
     let name = &reporter.context.config.name;
     loop {
@@ -302,7 +303,7 @@ async fn register(reporter: &StatusReporter, machine: &Machine) -> Value {
                     .await
                 {
                     Ok(node) => Ok(node),
-                    // The labels may be protected; the status below is not.
+                    // Changing the labels may be forbidden, but the status can still be updated.
                     Err(error) if error.is_forbidden() => {
                         tracing::warn!(%error, "failed to update the node's labels");
                         Ok(node)
@@ -345,7 +346,7 @@ async fn register(reporter: &StatusReporter, machine: &Machine) -> Value {
     }
 }
 
-/// The status without what changes by itself.
+/// Returns the status without heartbeat times, for change detection.
 fn without_heartbeats(status: &Value) -> Value {
     let mut status = status.clone();
     if let Some(list) = status["conditions"].as_array_mut() {
@@ -375,7 +376,7 @@ pub(crate) async fn run_status_updates(reporter: Arc<StatusReporter>, shutdown: 
         let cached = reporter.context.node.borrow().clone();
         let marked_unknown = cached.as_deref().is_some_and(is_marked_unknown);
         if marked_unknown && let Some(Ok(object)) = cached.as_deref().map(Written::write) {
-            // Transition times follow what the API shows, not what was last written.
+            // Base the transition times on the API object, not on the last write.
             node = object;
         }
         let mut status = status(&reporter, &machine, Some(&node), now);
@@ -452,8 +453,8 @@ pub(crate) async fn run_status_updates(reporter: Arc<StatusReporter>, shutdown: 
     }
 }
 
-/// The lease as it is made, and the patch that renews it. Each renewal names the owner, with whom it is to go: at the first
-/// the node may not be registered yet.
+/// Builds the Lease, used both to create it and as the renewal patch. Every renewal sets the owner reference, because
+/// the Node may not exist yet at the first one.
 fn lease(name: &str, node_uid: Option<&str>, now: Timestamp) -> Value {
     let mut lease = json!({
         "apiVersion": "coordination.k8s.io/v1",
@@ -488,8 +489,8 @@ pub(crate) async fn run_lease_renewal(context: Arc<NodeContext>, shutdown: Cance
     }
 }
 
-/// Runs `attempt`. If it takes longer than `LEASE_HEDGE_DELAY`, calls `fail_over` and races a second attempt against it. The
-/// first one continues because in an overloaded cluster it is the more likely to finish in time.
+/// Runs `attempt`. If it takes longer than `LEASE_HEDGE_DELAY`, calls `fail_over` and races a second attempt against
+/// it. The first one continues because in an overloaded cluster it is the more likely to finish in time.
 async fn hedged<T, E, F: Future<Output = Result<T, E>>>(
     attempt: impl Fn() -> F,
     fail_over: impl FnOnce(),
@@ -523,8 +524,8 @@ async fn renew_lease(context: &NodeContext) -> Result<Value, trireme_client::Err
     }
 }
 
-/// The control plane heard nothing from this node for a while and says so in its conditions: they are to
-/// be written anew at once, not when the next report is due.
+/// Returns true if the node lifecycle controller set `Ready` to `Unknown` after missed heartbeats. The status must then
+/// be written immediately, not at the next report.
 fn is_marked_unknown(node: &Node) -> bool {
     let conditions = node
         .status
@@ -537,8 +538,8 @@ fn is_marked_unknown(node: &Node) -> bool {
     })
 }
 
-/// What somebody has given the node beside what it finds itself, such as `example.com/dongle`, stands in its capacity: what
-/// of it pods may have is to follow. Null for what was taken away.
+/// Returns the `allocatable` updates that make extended resources, such as `example.com/dongle`, match the capacity
+/// that was set on the node. A removed resource maps to null.
 fn extended_resources(node: &Node) -> BTreeMap<String, Value> {
     let Some(status) = &node.status else {
         return BTreeMap::new();
@@ -556,7 +557,7 @@ fn extended_resources(node: &Node) -> BTreeMap<String, Value> {
         .collect()
 }
 
-/// Follows this node's own object.
+/// Watches this node's Node object.
 pub(crate) async fn watch_node(
     context: Arc<NodeContext>,
     device_manager: Arc<DeviceManager>,
@@ -588,7 +589,7 @@ pub(crate) async fn watch_node(
                 }
                 Err(error) => tracing::warn!(%error, "failed to parse this node's Node object"),
             },
-            // The status task makes it anew.
+            // The status task registers the node again.
             Some(Change::Delete(_)) => {
                 sender.send_replace(None);
                 context.node_changed.notify_one();

@@ -1,4 +1,4 @@
-//! Taking over a pod that an earlier agent left: its containers go on as they are.
+//! Pod adoption after an agent restart. The pod's containers keep running undisturbed.
 
 use crate::context::mailbox::{PodMessage, Sandboxed};
 use crate::host::container_id::{self, container_id};
@@ -13,13 +13,13 @@ use std::time::Duration;
 use trireme_container::{ContainerError, ContainerState, ContainerStatus, Exit};
 use trireme_node_lifecycle::{Instance, Report, SandboxState, StartFailure};
 
-/// How often a start that an earlier agent had begun is looked at, and for how long: the runtime's
-/// own limit for a start.
+/// Poll interval for a container start that the previous agent began. `MAX_POLLS` intervals add up to the runtime's
+/// start timeout.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const MAX_POLLS: u32 = 3000;
 
 impl Worker {
-    /// Compares what was recorded with what there is.
+    /// Reconciles the checkpoint with the containers and the sandbox that exist.
     pub async fn adopt(&mut self, inventory: &Inventory) {
         let uid = self.uid.clone();
         let found: BTreeMap<(String, u32), ContainerStatus> = inventory
@@ -35,7 +35,7 @@ impl Worker {
         let any_live = found.values().any(is_live);
         self.adopt_sandbox(inventory, any_live).await;
         if !any_live && self.sandbox.is_none() {
-            // Where the machine was restarted, nothing is mounted either.
+            // After a reboot, the volumes are not mounted either.
             self.observe(Report::VolumesLost);
         }
         volumes::csi::expand::watch_claims(&self.manager.volumes, &self.pod);
@@ -58,7 +58,7 @@ impl Worker {
                 }
             }
         }
-        // Ended ones whose exit is recorded, and whatever else is left of earlier instances.
+        // Remove containers whose exit is already recorded, and other leftovers of earlier attempts.
         for (key, status) in &found {
             if !current.contains(key) {
                 if is_live(status) {
@@ -140,14 +140,15 @@ impl Worker {
                 if starting {
                     self.observe(start_report_for_exited(name, attempt, &id, exit));
                 }
-                // Read like any other end, termination message included.
+                // Process it like any other exit, including the termination message.
                 start::watch_exit(self, name, attempt);
             }
             ContainerState::Creating => self.await_start(name, attempt),
         }
     }
 
-    /// A start that was under way when the last agent ended: its shim goes on by itself.
+    /// Waits for a container start that was in progress when the previous agent stopped. The shim completes it
+    /// independently.
     fn await_start(&mut self, name: &str, attempt: u32) {
         let id = container_id(&self.uid, name, attempt);
         let (runtime, sender) = (self.manager.runtime.clone(), self.sender.clone());
@@ -176,7 +177,7 @@ impl Worker {
                 let failed = matches!(report, Report::StartFailed { .. });
                 let _ = sender.send(PodMessage::report(report)).await;
                 if failed {
-                    // Has what is left of it removed, now that it is known why there is nothing.
+                    // The failure is recorded, so report the container as lost to have its remains removed.
                     let left = start::lost(&name, attempt, String::new());
                     let _ = sender.send(PodMessage::report(left)).await;
                 }
@@ -195,7 +196,7 @@ impl Worker {
     }
 }
 
-/// The report of a start whose end is already known.
+/// Returns the start report for a container that has already exited.
 fn start_report_for_exited(name: &str, attempt: u32, id: &str, exit: &Exit) -> Report {
     match &exit.error {
         Some(ContainerError::Start { message }) => Report::StartFailed {

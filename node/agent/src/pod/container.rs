@@ -1,4 +1,4 @@
-//! From a pod's container to the runtime's order.
+//! Builds the runtime's container spec from a pod's container.
 
 use crate::devices::ContainerEdits;
 use crate::host::checkpoint::PodDirectory;
@@ -17,15 +17,15 @@ use trireme_image::Image;
 use trireme_model::quantity::Quantity;
 use trireme_node_lifecycle::{StartFailure, qos};
 
-/// The kernel's scheduling period, and the least quota it takes.
+/// The CFS period. `CPU_QUOTA_MIN_US` is the smallest quota that the kernel accepts.
 const CPU_PERIOD_US: i128 = 100_000;
 const CPU_QUOTA_MIN_US: i128 = 1_000;
-/// Shares of one CPU, and the least there is.
+/// CPU shares per CPU. `CPU_SHARES_MIN` is the kernel's minimum.
 const CPU_SHARES: i128 = 1024;
 const CPU_SHARES_MIN: i128 = 2;
-/// Search path of a container whose image names none.
+/// `PATH` for a container whose image does not set one.
 const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
-/// Where a container may leave its last words when nothing is said.
+/// The default `terminationMessagePath`.
 pub(crate) const TERMINATION_PATH: &str = "/dev/termination-log";
 
 pub(crate) fn qos_of(pod: &Pod) -> Qos {
@@ -51,7 +51,7 @@ fn quota(milli: i128) -> Option<u64> {
     u64::try_from((milli * CPU_PERIOD_US / 1000).max(CPU_QUOTA_MIN_US)).ok()
 }
 
-/// A container's own limits.
+/// Returns the cgroup limits from a container's own resources.
 fn limits(container: &Container) -> Limits {
     let resources = container.resources.clone().unwrap_or_default();
     let (limits, requests) = (resources.limits.as_ref(), resources.requests.as_ref());
@@ -71,7 +71,8 @@ fn limits(container: &Container) -> Limits {
     }
 }
 
-/// What a container may use: where it names no limit it has the pod's, so that its programs find it.
+/// Returns a container's effective limits. Unset limits inherit the pod-level ones, so that processes in the container
+/// can read them.
 pub(crate) fn effective_limits(pod: &Pod, container: &Container) -> Limits {
     let own = limits(container);
     let resources = pod.spec.as_ref().and_then(|spec| spec.resources.clone());
@@ -87,7 +88,8 @@ pub(crate) fn effective_limits(pod: &Pod, container: &Container) -> Limits {
     }
 }
 
-/// The pod's limits: sums where every container has one, and the sum of what is asked for.
+/// Returns the pod cgroup's limits. A limit is the sum over all containers if each has one. CPU shares follow the pod's
+/// total request.
 pub(crate) fn pod_limits(pod: &Pod) -> Limits {
     let Some(spec) = &pod.spec else {
         return Limits::default();
@@ -99,14 +101,14 @@ pub(crate) fn pod_limits(pod: &Pod) -> Limits {
         .chain(spec.init_containers.iter().flatten())
         .map(limits)
         .collect();
-    // Init containers run before the others, but a pod's limit must hold the largest of all:
-    // the sum of all is never too small.
+    // Init containers run before the others, but the pod's limit must cover the largest container. The sum of all is
+    // never too small.
     let sum = |of: &dyn Fn(&Limits) -> Option<u64>| -> Option<u64> {
         all.iter()
             .map(of)
             .try_fold(0u64, |total, one| Some(total.saturating_add(one?)))
     };
-    // Limits of the pod as a whole are shared by all of its containers.
+    // Pod-level limits are shared by all containers.
     let own = spec.resources.as_ref().and_then(|it| it.limits.as_ref());
     let own_cpu = amount(own, "cpu").and_then(|cpu| quota(cpu.milli()));
     let own_memory = amount(own, "memory").and_then(|memory| u64::try_from(memory.value()).ok());
@@ -120,7 +122,7 @@ pub(crate) fn pod_limits(pod: &Pod) -> Limits {
     }
 }
 
-/// How gladly the kernel kills the container when memory is short: the kubelet's numbers.
+/// Returns the container's `oom_score_adj`, using the kubelet's formula.
 fn oom_score(pod: &Pod, container: &Container, node_memory_bytes: i128) -> i32 {
     let priority = pod
         .spec
@@ -140,7 +142,7 @@ fn oom_score(pod: &Pod, container: &Container, node_memory_bytes: i128) -> i32 {
     }
 }
 
-/// Command and arguments: the pod's, else the image's, with variables put in.
+/// Returns the command line from the container spec, or else from the image, with `$(VAR)` references expanded.
 pub(crate) fn command(
     container: &Container,
     entrypoint: &[String],
@@ -175,7 +177,7 @@ fn propagation(mount: &VolumeMount) -> Propagation {
     }
 }
 
-/// Whether what is mounted below is to be read-only, too; kernels can do it since 5.12.
+/// Returns true if the mount is to be recursively read-only, which needs Linux 5.12 or later.
 fn is_recursive_read_only(mount: &VolumeMount) -> bool {
     let is_supported = || {
         let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
@@ -228,7 +230,7 @@ fn volume_mounts(
             (MountSource::Layers { layers, sub_path }, true)
         } else if volumes::claim::is_claim(volume) {
             let found = volumes::claim::resolved(directory, &volume.name).ok_or_else(missing)?;
-            // Of a container that was added to the pod later.
+            // A block volume can be mounted by mistake only in an ephemeral container, which is added later.
             if found.block {
                 let message = volumes::block::mode_mismatch(&mount.name, true);
                 return Err(StartFailure::Config(message));
@@ -253,7 +255,7 @@ fn volume_mounts(
     Ok(mounts)
 }
 
-/// Of the mounts that come with devices, those that the pod does not mount anything at itself.
+/// Returns the device mounts whose destinations do not conflict with the pod's own mounts.
 fn non_conflicting(existing: &[Mount], mut edits: Vec<Mount>) -> Vec<Mount> {
     edits.retain(|mount| {
         let mut existing = existing.iter();
@@ -262,7 +264,7 @@ fn non_conflicting(existing: &[Mount], mut edits: Vec<Mount>) -> Vec<Mount> {
     edits
 }
 
-/// The mounts that every container gets, unless the pod mounts something there itself.
+/// Returns the mounts that every container gets, except where the pod has its own mount.
 fn default_mounts(
     container: &Container,
     directory: &PodDirectory,
@@ -306,8 +308,8 @@ fn default_mounts(
         .collect()
 }
 
-/// What the image declares to be volumes: there and writable, whatever the root is. Their content
-/// is the image's, and goes with the container.
+/// Returns mounts for the image's declared volumes. They are writable even with a read-only root, start with the
+/// image's content and are deleted with the container.
 fn image_volumes(declared: &[String], existing: &[Mount]) -> Vec<Mount> {
     declared
         .iter()
@@ -323,7 +325,7 @@ fn image_volumes(declared: &[String], existing: &[Mount]) -> Vec<Mount> {
         .collect()
 }
 
-/// The runtime's order for one instance of a container.
+/// Builds the runtime spec for one attempt of a container.
 pub(crate) async fn build_spec(
     manager: &PodManager,
     pod: &Pod,
@@ -398,7 +400,7 @@ pub(crate) async fn build_spec(
         container, directory, sandbox, attempt, &mounts,
     ));
     mounts.extend(image_volumes(&image.config.volumes, &mounts));
-    // Outer paths first, so that inner ones are not hidden.
+    // Mount parents first, so that they do not hide nested mounts.
     mounts.sort_by_key(|mount| mount.destination.components().count());
 
     let working_dir = container

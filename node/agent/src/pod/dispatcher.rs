@@ -1,4 +1,4 @@
-//! The pods of this node: which there are, and one worker for each.
+//! Pod dispatcher: watches this node's pods, admits them and runs one worker for each.
 
 use crate::context::mailbox::PodMessage;
 use crate::context::object_cache::Reference;
@@ -22,7 +22,7 @@ use trireme_node_lifecycle::{
     EventRecord, EventType, Outcome, PodRuntime, admit, lsm, manifest, sysctl,
 };
 
-/// What the runtime had when the agent started.
+/// The containers and sandboxes that the runtime had when the agent started.
 pub(crate) struct Inventory {
     containers: BTreeMap<String, Vec<ContainerStatus>>,
     sandboxes: BTreeMap<String, PodSandbox>,
@@ -78,14 +78,14 @@ pub(crate) struct Dispatcher {
     index: PodIndexWriter,
     pub statics: StaticPods,
     workers: JoinSet<String>,
-    /// Pods whose state was unreadable, and whose volumes are still here.
+    /// Pods with an unreadable checkpoint whose volumes still have to be removed.
     orphaned_dirs: Vec<String>,
-    /// What else goes on until the end.
+    /// Background tasks, which are awaited at shutdown.
     pub background: JoinSet<()>,
     pub shutdown: CancellationToken,
 }
 
-/// Follows the pods bound to this node until `shutdown`.
+/// Watches the pods bound to this node until `shutdown`.
 pub(crate) async fn run(
     manager: Arc<PodManager>,
     index: PodIndexWriter,
@@ -132,10 +132,11 @@ pub(crate) async fn run(
                 }
                 Some(Change::Delete(object)) => dispatcher.handle_deleted(meta::uid(&object)).await,
                 Some(Change::Progress { .. }) => {
-                    // The first complete list: whoever is not in it has lost its object.
+                    // The initial list is complete. Pods that it lacks were deleted from the API server.
                     if let Some(list) = listed.take() {
                         dispatcher.remove_orphans(&list).await;
-                        // Not before: who is not known yet may have the room.
+                        // Start admitting resizes only now, because pods that were not listed yet may need the
+                        // capacity.
                         let watch = resize::run(manager.clone(), shutdown.clone());
                         dispatcher.background.spawn(watch);
                     }
@@ -164,7 +165,7 @@ pub(crate) async fn run(
 }
 
 impl Dispatcher {
-    /// Takes over the pods that an earlier agent left.
+    /// Adopts the pods that the previous agent left.
     async fn adopt(&mut self, records: Vec<Record>) {
         let manager = self.manager.clone();
         let inventory = Arc::new(Inventory::read(&manager.runtime));
@@ -191,7 +192,7 @@ impl Dispatcher {
                 }
             }
         }
-        // Whatever runs without a record was being removed when the last agent ended.
+        // A container without a checkpoint was being removed when the previous agent stopped.
         for (uid, containers) in &inventory.containers {
             if known.contains(uid) {
                 continue;
@@ -236,7 +237,7 @@ impl Dispatcher {
         }
         let deleting = pod.metadata.deletion_timestamp.is_some();
         if is_terminal(pod.status.as_ref()) && !deleting {
-            return; // it ended before this agent's records begin: nothing of it is here
+            return; // The pod terminated earlier and has no state on this node.
         }
         let now = trireme_client::now();
         let mut runtime =
@@ -247,14 +248,14 @@ impl Dispatcher {
             .addresses()
             .second
             .map(|ip| ip.to_string());
-        // A pod whose record was lost keeps the start time that it has reported.
+        // A pod whose checkpoint was lost keeps the start time in its status.
         let reported = pod
             .status
             .as_ref()
             .and_then(|s| s.start_time.as_ref().map(|t| t.0));
         runtime.start_time = reported.or(runtime.start_time);
         let manager = self.manager.clone();
-        // Until its worker holds the room that it was found to have.
+        // Hold the lock until the worker is in the index, where the pod counts against the node's capacity.
         let _allocation = manager.allocation_lock.lock().await;
         if !deleting && let Err(outcome) = self.admit(&pod) {
             self.reject(&pod, &mut runtime, outcome);
@@ -262,7 +263,7 @@ impl Dispatcher {
         self.start(pod, runtime, None);
     }
 
-    /// Nothing of it will run here.
+    /// Rejects a pod: records the event and the outcome, so that none of its containers starts.
     pub fn reject(&self, pod: &Pod, runtime: &mut PodRuntime, outcome: Outcome) {
         let record = EventRecord {
             event_type: EventType::Warning,
@@ -274,7 +275,7 @@ impl Dispatcher {
         runtime.outcome = Some(outcome);
     }
 
-    /// Whether the node takes the pod beside those it has.
+    /// Runs kubelet admission for the pod against the pods already on this node.
     fn admit(&self, pod: &Pod) -> Result<(), Outcome> {
         let Some(node) = self.manager.context.node.borrow().clone() else {
             return Ok(());
@@ -285,7 +286,7 @@ impl Dispatcher {
         self.check_security(pod)
     }
 
-    /// Whether pods may have here what it asks for.
+    /// Checks that this node allows the pod's sysctls and supports its AppArmor and SELinux settings.
     pub fn check_security(&self, pod: &Pod) -> Result<(), Outcome> {
         sysctl::admit(pod, &self.manager.context.config.allowed_unsafe_sysctls)?;
         lsm::admit(pod, crate::host::machine::security_modules())
@@ -304,7 +305,7 @@ impl Dispatcher {
 
     pub async fn send(&self, uid: &str, message: PodMessage) {
         if let Some(handle) = self.manager.pods.get(uid) {
-            // An error means that the worker has just ended.
+            // Sending fails only if the worker has just exited.
             let _ = handle.mailbox.send(message).await;
         }
     }
@@ -315,7 +316,7 @@ impl Dispatcher {
         }
     }
 
-    /// Removes what is left of a pod that nobody knows.
+    /// Removes the volumes and the directory of an unknown pod.
     fn clean_up_pod(&mut self, uid: String) {
         let (manager, shutdown) = (self.manager.clone(), self.shutdown.clone());
         self.background.spawn(async move {
@@ -353,7 +354,7 @@ impl Dispatcher {
     }
 }
 
-/// Whether a container found at the start still lives.
+/// Returns true if a container found at agent start has not exited.
 pub(crate) fn is_live(status: &ContainerStatus) -> bool {
     !matches!(status.state, ContainerState::Exited(_))
 }

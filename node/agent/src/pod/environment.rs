@@ -1,4 +1,4 @@
-//! A container's environment variables.
+//! Computes a container's environment variables.
 
 use crate::context::downward_api::{self, DownwardValues};
 use crate::context::object_cache::{self, ObjectCache, Reference, ReferenceKind};
@@ -10,16 +10,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
 use trireme_node_lifecycle::env_file;
 
-/// Of a file with variables: as much as a ConfigMap holds.
+/// Size limit of an env file, the same as for a ConfigMap.
 const FILE_MAX_BYTES: u64 = 1 << 20;
 
-/// Replaces `$(NAME)` by the variable's value; `$$` stands for one `$`, and what is not known
-/// stays as it is written.
+/// Expands `$(NAME)` references. `$$` is an escaped `$`, and references to unknown variables stay unchanged.
 pub(crate) fn expand(text: &str, variables: &BTreeMap<String, String>) -> String {
     expand_with(text, variables, |_| {})
 }
 
-/// As [`expand`], where every variable must have a value; otherwise the kubelet's words.
+/// Like [`expand`], but fails with the kubelet's message if a variable is unset or empty.
 pub(crate) fn expand_strictly(
     text: &str,
     variables: &BTreeMap<String, String>,
@@ -35,7 +34,7 @@ pub(crate) fn expand_strictly(
     Err(format!("missing value for {}", names.join(", ")))
 }
 
-/// Expands, and tells of each variable that is unknown or empty.
+/// Expands references and calls `missing` for each variable that is unset or empty.
 fn expand_with(
     text: &str,
     variables: &BTreeMap<String, String>,
@@ -75,16 +74,16 @@ fn expand_with(
     out
 }
 
-/// What environments are made from, beside the pod.
+/// The sources of environment variables other than the pod itself.
 pub(crate) struct Sources<'a> {
     pub references: &'a ObjectCache,
     pub facts: &'a DownwardValues,
     pub directory: &'a PodDirectory,
-    /// Variables of the namespace's services.
+    /// The service environment variables for the pod's namespace.
     pub services: BTreeMap<String, String>,
 }
 
-/// The container's variables in the order in which they are set; later ones win.
+/// Returns the container's variables in the order of their first definition. A later definition overrides the value.
 pub(crate) async fn variables(
     pod: &Pod,
     container: &Container,
@@ -131,7 +130,7 @@ pub(crate) async fn variables(
         .collect())
 }
 
-/// What of an object can be variables; none if it does not exist and need not.
+/// Returns the data of a ConfigMap or Secret, or `None` if it is optional and does not exist.
 async fn fetch(
     pod: &Pod,
     kind: ReferenceKind,
@@ -151,7 +150,7 @@ async fn fetch(
     }
 }
 
-/// Out of a file that an earlier container has written.
+/// Resolves a `fileKeyRef` from a file that an earlier container wrote to an emptyDir volume.
 fn from_file(
     pod: &Pod,
     selector: &FileKeySelector,

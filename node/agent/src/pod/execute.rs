@@ -1,4 +1,4 @@
-//! Carrying out what was decided for a pod: each action in a task that reports back.
+//! Executes a pod's planned actions. Each runs in its own task and reports its result to the worker.
 
 use crate::context::downward_api::DownwardValues;
 use crate::context::mailbox::{PodMessage, Sandboxed};
@@ -23,14 +23,14 @@ use trireme_container::{Limits, SandboxSpec};
 use trireme_model::kinds;
 use trireme_node_lifecycle::{Action, HookKind, ProbeKind, Report, StartFailure, manifest};
 
-/// Pause before a sandbox that could not be taken down is tried again.
+/// Delay before retrying a failed sandbox removal.
 const REMOVE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) fn later(at: Timestamp, wait: SignedDuration) -> Timestamp {
     at.checked_add(wait).unwrap_or(Timestamp::MAX)
 }
 
-/// What the downward API needs beside the pod.
+/// Returns the downward API values that are not in the Pod object.
 pub(crate) fn downward_values(worker: &Worker) -> DownwardValues {
     let manager = &worker.manager;
     DownwardValues {
@@ -45,11 +45,11 @@ pub(crate) fn downward_values(worker: &Worker) -> DownwardValues {
     }
 }
 
-/// What a task takes with it.
+/// The worker state that an action's task needs.
 #[derive(Clone)]
 pub(crate) struct Context {
     pub manager: Arc<PodManager>,
-    /// With what the node has granted to it.
+    /// The pod with its allocated resources.
     pub pod: Arc<Pod>,
     pub uid: String,
     pub directory: PodDirectory,
@@ -71,18 +71,18 @@ impl Context {
         }
     }
 
-    /// Whether a proxy takes over what enters the pod: its own, or the node's.
+    /// Returns true if a sidecar or the node proxy intercepts the pod's inbound traffic.
     fn is_intercepted(&self) -> bool {
         intercept::is_intercepted(&self.pod) || self.manager.ambient.is_enrolled(&self.uid)
     }
 
     pub async fn report(&self, report: Report) {
-        // An error means that the worker has ended with the agent.
+        // Sending fails only if the worker has exited at agent shutdown.
         let _ = self.sender.send(PodMessage::report(report)).await;
     }
 }
 
-/// Begins an action of a plan.
+/// Starts one action of a plan.
 pub(crate) fn start_action(worker: &mut Worker, action: Action) {
     let context = Context::of(worker);
     match action {
@@ -94,7 +94,7 @@ pub(crate) fn start_action(worker: &mut Worker, action: Action) {
                         context
                             .report(Report::DevicesAllocated(health.clone()))
                             .await;
-                        // What their plugin has said meanwhile.
+                        // Pick up health changes that the plugin reported in the meantime.
                         let now = devices.health(&context.uid);
                         if now != health {
                             context.report(Report::DeviceHealth(now)).await;
@@ -286,7 +286,7 @@ pub(crate) fn start_action(worker: &mut Worker, action: Action) {
                 context.report(Report::Resized(Box::new(done))).await;
             });
         }
-        // Bookkeeping, done by `begin` of the state; or the worker's own business.
+        // These actions only update the runtime state, or are handled by the worker itself.
         Action::Stop { .. }
         | Action::Terminate { .. }
         | Action::BackOffReported { .. }
@@ -367,7 +367,7 @@ async fn create_sandbox(context: &Context) -> Result<Sandboxed, String> {
         let (network, uid) = (manager.network.pod_network.clone(), context.uid.clone());
         let created = tokio::task::spawn_blocking(move || {
             let namespace = network.setup_in(&uid, addresses, existing_netns.as_deref())?;
-            // Before any container starts: no connection of the pod escapes its proxy.
+            // Install the rules before any container starts, so that no connection bypasses the sidecar.
             if let Some(interception) = interception {
                 interception.apply(&namespace)?;
             }
@@ -376,9 +376,9 @@ async fn create_sandbox(context: &Context) -> Result<Sandboxed, String> {
         .await;
         match created {
             Ok(Ok(path)) => {
-                // Likewise: it never speaks with whom it may not.
+                // NetworkPolicies must also apply before any container starts.
                 if !manifest::is_static(pod) {
-                    // But for those that have to run while no server says what policies there are.
+                    // Static pods do not wait, because they must start without an API server.
                     manager
                         .network
                         .policies
@@ -396,7 +396,7 @@ async fn create_sandbox(context: &Context) -> Result<Sandboxed, String> {
         created.map_err(|error| error.to_string())
     };
     let (network, sandbox) = if first_user.is_some() {
-        // Its users own the network, too.
+        // The pod's user namespace must own its network namespace, so create the sandbox first.
         let sandbox = sandbox.await?;
         (network(sandbox.network()).await, Ok(sandbox))
     } else {
@@ -413,7 +413,7 @@ async fn create_sandbox(context: &Context) -> Result<Sandboxed, String> {
     })
 }
 
-/// Takes down a pod's namespaces and network; its containers are gone.
+/// Removes a pod's sandbox and network, after its containers have been removed.
 pub(crate) async fn remove_sandbox(manager: &PodManager, uid: &str) -> Result<(), String> {
     manager
         .runtime
@@ -429,7 +429,7 @@ pub(crate) async fn remove_sandbox(manager: &PodManager, uid: &str) -> Result<()
     Ok(())
 }
 
-/// Deletes the pod's object: none if finalizers keep it, so that its end is still to come.
+/// Deletes the Pod object. Returns `None` if finalizers keep it for now.
 pub(crate) async fn delete_object(manager: &PodManager, pod: &Pod) -> Option<Report> {
     let options = DeleteOptions {
         grace_period_seconds: Some(0),

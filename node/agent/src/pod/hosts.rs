@@ -1,4 +1,4 @@
-//! The files of `/etc` that the node writes for a pod: hosts, hostname, resolv.conf.
+//! Generates a pod's `/etc/hosts`, `/etc/hostname` and `/etc/resolv.conf`.
 
 use crate::config::AgentConfig;
 use crate::host::checkpoint::PodDirectory;
@@ -9,10 +9,10 @@ use std::path::Path;
 use trireme_network::Addresses;
 use trireme_network::dns::{DnsConfig, DnsPolicy, ResolvConf};
 
-/// Linux allows 64 bytes; DNS labels 63.
+/// Linux allows 64 bytes for a hostname, but a DNS label is limited to 63.
 const HOSTNAME_MAX_BYTES: usize = 63;
 
-/// The pod's host name and its DNS name, which is empty without a subdomain.
+/// Returns the pod's hostname and its FQDN, which is empty without a subdomain.
 pub(crate) fn hostname_and_fqdn(pod: &Pod, node: &str, domain: &str) -> (String, String) {
     let spec = pod.spec.as_ref();
     if spec.and_then(|s| s.host_network) == Some(true) {
@@ -47,7 +47,7 @@ pub(crate) fn hostname_and_fqdn(pod: &Pod, node: &str, domain: &str) -> (String,
     (name, fqdn)
 }
 
-/// The text of a pod's /etc/hosts.
+/// Returns the content of a pod's `/etc/hosts`.
 pub(crate) fn hosts(
     addresses: &Addresses,
     name: &str,
@@ -70,7 +70,7 @@ pub(crate) fn hosts(
             let names = if fqdn.is_empty() {
                 name.to_owned()
             } else {
-                // The short name too where the kernel was told the long one (setHostnameAsFQDN).
+                // With `setHostnameAsFQDN` the hostname is the FQDN, so derive the short name from it.
                 let short = name.split('.').next().unwrap_or(name);
                 format!("{fqdn}\t{short}")
             };
@@ -108,7 +108,7 @@ fn dns_config(config: &PodDNSConfig) -> DnsConfig {
     }
 }
 
-/// Writes a file that everybody in a container may read.
+/// Writes a file that every user in a container can read.
 fn write_readable(path: &Path, text: &[u8]) -> io::Result<()> {
     if let Some(etc) = path.parent() {
         std::fs::create_dir_all(etc)?;
@@ -117,7 +117,7 @@ fn write_readable(path: &Path, text: &[u8]) -> io::Result<()> {
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o644))
 }
 
-/// Writes the three files.
+/// Writes the pod's `hosts`, `hostname` and `resolv.conf`.
 pub(crate) fn write(
     config: &AgentConfig,
     pod: &Pod,

@@ -1,4 +1,4 @@
-//! The directory of static pods: which pods its files hold now.
+//! Static pod source: polls the manifest directory and reports the pods that its files define.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
@@ -14,27 +14,27 @@ use trireme_node_lifecycle::{EventType, manifest};
 
 use crate::context::NodeContext;
 
-/// The directory is looked at this often: a look is a list of a few names.
+/// Poll interval. A poll only lists a few file names.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// A file that does not hold a pod any more may be on its way to its next content: after so long the pod ends. The kubelet's
-/// number.
+/// How long a pod keeps running after its manifest becomes invalid, since the file may be in the middle of an edit. The
+/// value is the kubelet's.
 const INVALID_FILE_GRACE_PERIOD: Duration = Duration::from_secs(20);
-/// As the API takes them.
+/// Size limit of a manifest, the same as for an API object.
 const MAX_BYTES: u64 = 1536 * 1024;
-/// What may wait for the pods' dispatcher; the next file is read when it has room.
+/// Capacity of the channel to the dispatcher. Reading pauses while it is full.
 const CHANNEL_CAPACITY: usize = 16;
 
-/// What a look at the directory came to.
+/// A change found in the manifest directory.
 pub(crate) enum ManifestEvent {
-    /// A file holds this pod.
+    /// A file defines this pod.
     Pod(Box<Pod>),
-    /// No file holds the pod with this uid any more.
+    /// No file defines the pod with this UID any more.
     Removed(String),
-    /// Every file was looked at; these are the pods' uids. Told once.
+    /// The initial scan is complete and found the pods with these UIDs. Sent once.
     Listed(BTreeSet<String>),
 }
 
-/// Follows the directory in a task of its own, until `shutdown`.
+/// Spawns a task that polls the directory until `shutdown`.
 pub(crate) fn spawn_watcher(
     context: Arc<NodeContext>,
     shutdown: CancellationToken,
@@ -56,7 +56,7 @@ pub(crate) fn spawn_watcher(
     receiver
 }
 
-/// Changes with every write.
+/// File metadata that changes with every write.
 #[derive(PartialEq)]
 struct Stamp {
     inode: u64,
@@ -66,15 +66,15 @@ struct Stamp {
 
 #[derive(Default)]
 struct File {
-    /// At the last look.
+    /// The file's metadata at the last poll.
     stamp: Option<Stamp>,
-    /// The pod that its content is, by uid, namespace and name.
+    /// UID, namespace and name of the pod that the file defines.
     pod: Option<[String; 3]>,
-    /// Its content is read and a pod.
+    /// True if the current content was read and is a valid pod.
     is_loaded: bool,
-    /// Since when it has held no pod any more.
+    /// The time at which the content became invalid.
     invalid_since: Option<Instant>,
-    /// What was told of it last.
+    /// The last error reported for the file.
     last_error: String,
 }
 
@@ -83,16 +83,16 @@ struct Watcher {
     directory: PathBuf,
     files: BTreeMap<PathBuf, File>,
     sender: mpsc::Sender<ManifestEvent>,
-    /// Why the directory cannot be read.
+    /// The last error from reading the directory.
     problem: String,
 }
 
-/// Nobody wants to know any more.
+/// Error: the dispatcher has dropped the receiver.
 struct ChannelClosed;
 
 impl Watcher {
     async fn run(mut self) -> Result<(), ChannelClosed> {
-        // What the last agent ran goes on at once.
+        // Read the files without waiting for them to settle, so that adopted pods continue immediately.
         self.poll_directory(true).await?;
         let uids = self.files.values().filter_map(|file| file.pod.as_ref());
         let uids = uids.map(|[uid, ..]| uid.clone()).collect();
@@ -111,7 +111,7 @@ impl Watcher {
         let stamps = match stamps(&self.directory) {
             Ok(stamps) => stamps,
             Err(error) => {
-                // Nothing is known of its files, so they stay as they were.
+                // The state of the files is unknown, so leave their pods unchanged.
                 let problem = error.to_string();
                 if self.problem != problem {
                     let directory = self.directory.display();
@@ -131,11 +131,11 @@ impl Watcher {
         }
         for (path, stamp) in stamps {
             let file = self.files.entry(path.clone()).or_default();
-            // Somebody may be writing it: it is read when two looks find the same.
+            // The file may be in the middle of a write. Read it only when two polls see the same metadata.
             let is_unchanged = file.stamp.as_ref() == Some(&stamp);
             file.stamp = Some(stamp);
             file.is_loaded &= is_unchanged;
-            // What is wrong with a file may lie elsewhere, so it is read again.
+            // Retry an invalid file even if it is unchanged, because the cause may be another file.
             if (is_unchanged || is_first) && !file.is_loaded {
                 self.load(&path).await?;
             }
@@ -198,7 +198,7 @@ impl Watcher {
         self.send(ManifestEvent::Pod(Box::new(found.pod))).await
     }
 
-    /// Another file that has a pod of the same name.
+    /// Returns another file that defines a pod with the same namespace and name.
     fn conflicting_file(&self, path: &Path, pod: &Pod) -> Option<&Path> {
         let [_, namespace, name] = identity(pod);
         let mut others = self.files.iter().filter(|(other, _)| *other != path);
@@ -216,7 +216,8 @@ fn identity(pod: &Pod) -> [String; 3] {
     all.map(|it| it.clone().unwrap_or_default())
 }
 
-/// The files that may hold pods. Names that begin with a dot are those of editors and of links between directories.
+/// Lists the candidate manifest files. Names that start with a dot are skipped, since editors and directory symlinks
+/// use them.
 fn stamps(directory: &Path) -> io::Result<BTreeMap<PathBuf, Stamp>> {
     let entries = match std::fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeMap::new()),
@@ -225,7 +226,7 @@ fn stamps(directory: &Path) -> io::Result<BTreeMap<PathBuf, Stamp>> {
     let mut found = BTreeMap::new();
     for entry in entries {
         let entry = entry?;
-        // A link that leads nowhere is no file, nor is one that has just gone.
+        // Skip dangling symlinks and files that were just deleted.
         let Ok(metadata) = std::fs::metadata(entry.path()) else {
             continue;
         };
@@ -268,7 +269,7 @@ mod tests {
         let first = stamps(root).unwrap();
         assert_eq!(first.keys().collect::<Vec<_>>(), [&root.join("a.yaml")]);
         assert!(stamps(root).unwrap() == first);
-        // As most editors save.
+        // Save by rename, as most editors do.
         std::fs::write(root.join("new"), "2").unwrap();
         std::fs::rename(root.join("new"), root.join("a.yaml")).unwrap();
         assert!(stamps(root).unwrap() != first);

@@ -1,4 +1,5 @@
-//! What the API shows of a static pod: a mirror, made anew where somebody deletes it, with the status of what runs.
+//! Mirror pods: represent static pods in the API server. A mirror pod carries its static pod's status and is recreated
+//! if it is deleted.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +15,7 @@ use crate::context::NodeContext;
 use crate::context::mailbox::MirrorEvent;
 use crate::pod::status::{INITIAL_BACKOFF, MAX_BACKOFF, revision, status_patch};
 
-/// Keeps one pod's mirror as long as it lives.
+/// Maintains one static pod's mirror pod until this value is dropped.
 pub(crate) struct Mirror {
     wanted: watch::Sender<Option<PodStatus>>,
     events: watch::Sender<Option<MirrorEvent>>,
@@ -32,7 +33,7 @@ impl Mirror {
         let (wanted, statuses) = watch::channel(None);
         let (event, events) = watch::channel(None);
         let pod = pod.write().unwrap_or_else(|error| {
-            // It was read from JSON.
+            // Not expected, because the pod was parsed from JSON.
             tracing::error!(%error, "failed to serialize a static pod");
             Value::Null
         });
@@ -65,9 +66,9 @@ impl Mirror {
 
 struct MirrorSyncer {
     context: Arc<NodeContext>,
-    /// As its file has it.
+    /// The static pod as defined in its manifest.
     pod: Value,
-    /// The mirror as far as is known.
+    /// The latest known mirror pod.
     cached: Option<Arc<Value>>,
 }
 
@@ -125,7 +126,7 @@ impl MirrorSyncer {
         }
     }
 
-    /// Whether it is the mirror of this very content, and stays.
+    /// Returns true if the mirror pod matches the manifest's hash and is not being deleted.
     fn is_current(&self, mirrored: &Value) -> bool {
         let hash = meta::annotation(&self.pod, mirror_pod::HASH);
         meta::annotation(mirrored, mirror_pod::MIRROR) == hash
@@ -156,7 +157,7 @@ impl MirrorSyncer {
                 self.cached = Some(Arc::new(object));
                 Ok(())
             }
-            // Deleted meanwhile, or another one by now: looked for anew.
+            // The mirror pod may have been deleted or replaced. The retry looks it up again.
             Err(error) => Err(error.to_string()),
         }
     }
@@ -166,7 +167,7 @@ impl MirrorSyncer {
         let uid = node.and_then(|node| node.metadata.uid.clone());
         let uid = uid.ok_or("the Node object has not been received yet")?;
         let mut object = self.pod.clone();
-        // The API gives it its own.
+        // The API server assigns these fields.
         for field in ["uid", "creationTimestamp", "generation"] {
             meta::metadata_mut(&mut object).remove(field);
         }
@@ -196,7 +197,7 @@ impl MirrorSyncer {
     }
 }
 
-/// Removes a mirror; that it is gone already is as good.
+/// Deletes a mirror pod. Succeeds if it is already gone.
 async fn remove(client: &Client, object: &Value) -> Result<(), String> {
     let options = DeleteOptions {
         grace_period_seconds: Some(0),
@@ -210,7 +211,7 @@ async fn remove(client: &Client, object: &Value) -> Result<(), String> {
     }
 }
 
-/// Removes the mirror of a pod that runs no more, as soon as a server answers.
+/// Deletes the mirror pod of a removed static pod, retrying until it succeeds.
 pub(crate) async fn remove_with_retry(context: Arc<NodeContext>, object: Arc<Value>) {
     let mut backoff: Duration = INITIAL_BACKOFF;
     while let Err(error) = remove(&context.client, &object).await {

@@ -1,4 +1,4 @@
-//! Pods that are to get more or less while they run: who gets it, and bringing it into force.
+//! In-place pod resize: admits pending resize requests and applies the new cgroup limits.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,12 +16,13 @@ use crate::pod::PodManager;
 use crate::pod::container::{effective_limits, pod_limits};
 use crate::pod::execute::Context;
 
-/// Wishes that wait are looked at again after this long though nothing seems to have made room: the kubelet's number.
+/// Interval for retrying deferred resizes even if no capacity was released, as in the kubelet.
 const RETRY_INTERVAL: Duration = Duration::from_secs(180);
-/// A worker reads its mail within milliseconds. One that does not for so long has ended.
+/// Timeout for a worker to record an allocation. Workers respond within milliseconds, so a timeout means that it has
+/// exited.
 const ALLOCATION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Grants what there is room for, until `shutdown`.
+/// Admits the pending resizes that fit on the node, until `shutdown`.
 pub(crate) async fn run(manager: Arc<PodManager>, shutdown: CancellationToken) {
     let mut node = manager.context.node.clone();
     loop {
@@ -39,7 +40,7 @@ async fn admit_pending(manager: &PodManager) {
     let Some(node) = manager.context.node.borrow().clone() else {
         return;
     };
-    // Nobody else gets the same room meanwhile.
+    // Hold the lock so that the same capacity is not allocated twice.
     let _allocation = manager.allocation_lock.lock().await;
     let mut waiting: Vec<(resize::ResizePriority, PodHandle)> = Vec::new();
     for handle in manager.pods.all() {
@@ -81,7 +82,7 @@ async fn admit_pending(manager: &PodManager) {
         {
             continue;
         }
-        // The next one is judged beside what this one has now.
+        // Wait for the allocation to be recorded, so that it counts when the next resize is evaluated.
         let mut snapshot = handle.snapshot.clone();
         let recorded =
             snapshot.wait_for(|snapshot| snapshot.runtime.allocated.as_ref() == Some(&requested));
@@ -89,7 +90,7 @@ async fn admit_pending(manager: &PodManager) {
     }
 }
 
-/// Gives the named containers what the pod was granted, and then the pod as a whole where `last`.
+/// Applies the allocated resources to the named containers and, if `last` is set, to the pod cgroup.
 pub(crate) async fn apply_resize(
     context: Context,
     containers: Vec<(String, u32)>,
@@ -126,7 +127,7 @@ fn try_apply_resize(
     let text = |error: ContainerError| error.to_string();
     let before = runtime.sandbox_limits(&context.uid).map_err(text)?;
     let (Some(before), Some(sandboxed)) = (before, &context.sandbox) else {
-        // Whatever is made next has it from its beginning.
+        // There is no sandbox. The next one and its containers are created with the new limits.
         done.containers = containers.to_vec();
         (done.widened, done.last) = (true, last);
         return Ok(());
@@ -146,7 +147,7 @@ fn try_apply_resize(
             updates.push((name, *attempt, id, effective_limits(&context.pod, spec)));
         }
     }
-    // All or nothing: a pod that is half as it was helps nobody.
+    // Check all containers first, to avoid a partially resized pod.
     for (name, _, id, limits) in &updates {
         if let Some(status) = runtime.status(id).map_err(text)? {
             let subject = format!("container {name:?}");
@@ -160,7 +161,7 @@ fn try_apply_resize(
     }
     for (name, attempt, id, limits) in updates {
         match runtime.resize(&id, &limits) {
-            // One that has just ended gets it at its next start.
+            // A container that has just exited gets the new limits at its next start.
             Ok(()) | Err(ContainerError::NotRunning { .. } | ContainerError::NotFound { .. }) => {
                 done.containers.push((name.clone(), attempt));
             }
@@ -176,13 +177,13 @@ fn try_apply_resize(
     Ok(())
 }
 
-/// Bytes of memory; none where the kernel does not say.
+/// Returns a cgroup's memory usage in bytes, or `None` if it cannot be read.
 fn memory_usage(cgroup: String) -> Option<u64> {
     let stats = Cgroup::new(cgroup).stats().ok()?;
     Some(stats.memory_usage_bytes)
 }
 
-/// The kernel would end processes that use more than they may have from now on.
+/// Rejects lowering a memory limit to or below the current usage, which would trigger the OOM killer.
 fn check_memory_limit(
     used: Option<u64>,
     before: &Limits,
@@ -198,9 +199,9 @@ fn check_memory_limit(
     }
 }
 
-/// Limits that neither keep back what was there nor what comes.
+/// Returns the larger of each pair of limits, which covers both the old and the new size.
 fn max_limits(one: &Limits, other: &Limits) -> Limits {
-    // What has no limit is the wider one.
+    // An unset limit is the larger one.
     let larger = |one: Option<u64>, other: Option<u64>| Some(one?.max(other?));
     let quota = larger(one.cpu_quota_us, other.cpu_quota_us);
     Limits {
@@ -242,7 +243,7 @@ mod tests {
         assert_eq!(check_memory_limit(Some(9), &twenty, &ten, "pod"), Ok(()));
         assert_eq!(check_memory_limit(None, &twenty, &ten, "pod"), Ok(()));
         assert_eq!(check_memory_limit(Some(99), &none, &none, "pod"), Ok(()));
-        // The page cache fills whatever there is.
+        // An unchanged limit passes even at full usage, because the page cache fills any limit.
         assert_eq!(check_memory_limit(Some(10), &ten, &ten, "pod"), Ok(()));
         assert!(check_memory_limit(Some(10), &none, &ten, "pod").is_err());
         let error = check_memory_limit(Some(10), &twenty, &ten, "container \"a\"").unwrap_err();

@@ -1,4 +1,4 @@
-//! The containers of a pod that run, and what they use now: for whoever shows it, and for whoever ends pods for it.
+//! Lists a pod's running containers and their current resource usage, for metrics and eviction.
 
 use crate::context::pod_index::PodSnapshot;
 use crate::host::container_id::container_id;
@@ -6,22 +6,22 @@ use jiff::Timestamp;
 use trireme_container::{Cgroup, ContainerState, Runtime, Stats};
 use trireme_node_lifecycle::Instance;
 
-/// A container that runs.
+/// A running container.
 pub(crate) struct RunningContainer {
     pub name: String,
     pub id: String,
     pub attempt: u32,
     pub image: String,
     pub started: Timestamp,
-    /// Of its first process, as the host numbers it.
+    /// Host PID of the container's init process.
     pub pid: u32,
     pub cgroup: String,
     pub pod_cgroup: String,
-    /// Nothing where the kernel did not say.
+    /// `None` if the cgroup stats could not be read.
     pub stats: Option<Stats>,
 }
 
-/// Those of a pod; what ends this moment is left out.
+/// Returns a pod's running containers, omitting any that has just exited.
 pub(crate) fn running(runtime: &Runtime, snapshot: &PodSnapshot) -> Vec<RunningContainer> {
     let uid = snapshot.pod.metadata.uid.as_deref().unwrap_or_default();
     let records = snapshot.runtime.containers.iter();

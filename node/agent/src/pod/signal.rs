@@ -1,11 +1,11 @@
-//! Asking containers to end.
+//! Sends stop signals to containers.
 
 use crate::host::container_id::container_id;
 use crate::pod::execute::Context;
 use k8s_openapi::api::core::v1::Container;
 use trireme_container::ContainerError;
 
-/// A signal by name or number.
+/// Parses a signal name or number.
 pub(crate) fn signal_number(name: &str) -> Option<i32> {
     use std::str::FromStr;
     if let Ok(number) = name.parse::<i32>() {
@@ -30,7 +30,7 @@ pub(crate) fn signal_number(name: &str) -> Option<i32> {
         .map(|signal| signal as i32)
 }
 
-/// Signals the first process of an instance, or kills all of it.
+/// Signals a container's init process. `SIGKILL` kills all of its processes.
 pub(crate) async fn send(
     context: &Context,
     spec: Option<&Container>,
@@ -42,13 +42,13 @@ pub(crate) async fn send(
     let id = container_id(&context.uid, container, attempt);
     if signal == "SIGKILL" {
         match runtime.kill(&id).await {
-            // It ended by itself meanwhile.
+            // The container has already exited.
             Ok(_) | Err(ContainerError::NotFound { .. } | ContainerError::NotRunning { .. }) => {}
             Err(error) => tracing::warn!(id, %error, "failed to kill a container"),
         }
         return;
     }
-    // Where the pod says nothing, the image may.
+    // Use the image's stop signal unless the container spec sets one.
     let own = spec
         .and_then(|spec| spec.lifecycle.as_ref())
         .is_some_and(|lifecycle| lifecycle.stop_signal.is_some());

@@ -1,4 +1,4 @@
-//! From a wanted container to a running one, and to its end.
+//! Starts containers: ensures their images, creates them in the runtime, and watches for their exit.
 
 use crate::context::mailbox::PodMessage;
 use crate::devices::{cdi, dra};
@@ -19,15 +19,15 @@ use trireme_node_lifecycle::{
     EventRecord, EventType, ImageOutcome, Report, StartFailure, manifest,
 };
 
-/// How long a start waits for the list of services that its environment needs.
+/// How long a start waits for the initial Service list, which its environment variables need.
 const SERVICE_LIST_TIMEOUT: Duration = Duration::from_secs(5);
-/// Bytes of a termination message: the kubelet's limit.
+/// The kubelet's size limit for a termination message.
 const MESSAGE_MAX_BYTES: u64 = 4096;
-/// Bytes and lines of the log that stand in for one, likewise.
+/// The kubelet's limits on the log tail used for `FallbackToLogsOnError`.
 const LOG_TAIL_MAX_BYTES: u64 = 2048;
 const LOG_TAIL_MAX_LINES: usize = 80;
 
-/// Sees that a container's image is here, and those that it has as volumes.
+/// Ensures that a container's image and the images of its image volumes are present.
 pub(crate) async fn ensure_image(
     context: &Context,
     container: &Container,
@@ -66,7 +66,7 @@ pub(crate) async fn ensure_image(
     ensure(context, name, image, policy).await
 }
 
-/// An image that was seen to.
+/// Looks up an image that should already be in the store.
 async fn stored(context: &Context, name: &str) -> Result<Image, String> {
     let (store, wanted) = (context.manager.images.store().clone(), name.to_owned());
     tokio::task::spawn_blocking(move || store.get(&wanted))
@@ -114,7 +114,7 @@ async fn ensure(context: &Context, container: &str, image: &str, policy: &str) -
         .await
 }
 
-/// Starts an instance and reports that.
+/// Starts a container attempt and reports the result.
 pub(crate) async fn start(context: &Context, spec: &Container, attempt: u32) {
     let id = container_id(&context.uid, &spec.name, attempt);
     match try_start(context, spec, attempt, &id).await {
@@ -156,7 +156,7 @@ async fn try_start(
     let namespace = context.pod.metadata.namespace.clone().unwrap_or_default();
     let mut view = manager.network.services.clone();
     let listed = async { view.wait_for(|view| view.listed()).await.is_ok() };
-    // A static pod may have to run before any server answers.
+    // Static pods do not wait, because they must start without an API server.
     if !manifest::is_static(&context.pod)
         && !tokio::time::timeout(SERVICE_LIST_TIMEOUT, listed)
             .await
@@ -209,7 +209,7 @@ async fn try_start(
     let started_at_instant = std::time::Instant::now();
     let mut started = manager.runtime.create_and_start(&runtime_spec).await;
     if let Err(ContainerError::Exists { .. }) = started {
-        // Half of an earlier try.
+        // Remove the remains of an interrupted earlier start.
         manager
             .runtime
             .delete(id)
@@ -257,11 +257,11 @@ fn prepare_files(log: &Path, termination_message: &Path) -> std::io::Result<()> 
         }
     }
     std::fs::File::create(termination_message)?;
-    // Whatever user the container runs as may leave its last words.
+    // The container must be able to write its termination message as any user.
     std::fs::set_permissions(termination_message, std::fs::Permissions::from_mode(0o666))
 }
 
-/// An instance whose end nobody saw.
+/// Returns an exit report for a container whose real exit was not observed.
 pub(crate) fn lost(container: &str, attempt: u32, message: String) -> Report {
     Report::Exited {
         container: container.to_owned(),
@@ -274,7 +274,7 @@ pub(crate) fn lost(container: &str, attempt: u32, message: String) -> Report {
     }
 }
 
-/// Has the end of an instance reported. That may be years away: until then nothing is kept for it but names.
+/// Spawns a task that reports the container's exit. The task may live for years, so it holds only names and paths.
 pub(crate) fn watch_exit(worker: &mut Worker, container: &str, attempt: u32) {
     let policy = worker
         .container(container)
@@ -300,16 +300,16 @@ pub(crate) fn watch_exit(worker: &mut Worker, container: &str, attempt: u32) {
             },
             Err(error) => lost(&container, attempt, error.to_string()),
         };
-        // An error means that the worker has ended with the agent.
+        // Sending fails only if the worker has exited at agent shutdown.
         let _ = sender.send(PodMessage::report(report)).await;
     });
 }
 
-/// Where a container says why it ended.
+/// The sources of a container's termination message.
 struct TerminationMessage {
-    /// Its termination message path.
+    /// The file mounted at `terminationMessagePath`.
     file: PathBuf,
-    /// What stands in where it left nothing there and failed.
+    /// The log to fall back to if the container failed and the file is empty.
     log: Option<PathBuf>,
 }
 

@@ -1,4 +1,4 @@
-//! Pods from files beside those from the API: when each begins and ends, and whose mirror is whose.
+//! Static pods in the dispatcher: starts and stops them as manifests change, and matches them to their mirror pods.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,13 +21,13 @@ type Name = (String, String);
 
 #[derive(Default)]
 pub(crate) struct StaticPods {
-    /// The files were all looked at: whoever runs without one has lost his.
+    /// True once the initial scan is complete. From then on, a static pod without a file has been removed.
     is_listed: bool,
-    /// They begin when the pod that has their name has gone.
+    /// Pods that start once the previous pod with the same name has terminated.
     waiting: BTreeMap<Name, Pod>,
-    /// What the API has of them.
+    /// The mirror pods in the API server.
     mirrors: BTreeMap<Name, Arc<Value>>,
-    /// Mirrors that are being removed, by uid.
+    /// UIDs of the mirror pods that are being deleted.
     deleting: BTreeSet<String>,
 }
 
@@ -37,7 +37,7 @@ fn name_of(pod: &Pod) -> Name {
 }
 
 impl Dispatcher {
-    /// The static pod of that name, with its uid.
+    /// Returns the UID of the static pod with this name.
     fn find_static(&self, name: &Name) -> Option<String> {
         let all = self.manager.pods.all().into_iter();
         let mut pods = all.map(|handle| handle.snapshot.borrow().pod.clone());
@@ -79,7 +79,7 @@ impl Dispatcher {
                 && existing.metadata.deletion_timestamp.is_none()
         });
         match unchanged {
-            // An earlier agent has left it, and its file is as it was.
+            // The pod was adopted from the previous agent, and its manifest is unchanged.
             Some(existing) => self.send(&running, PodMessage::Pod(existing)).await,
             None => drop(self.statics.waiting.insert(name, pod)),
         }
@@ -89,7 +89,7 @@ impl Dispatcher {
         let now = trireme_client::now();
         let mut runtime =
             PodRuntime::new(&self.manager.context.config.internal_ip.to_string(), now);
-        // Room is no question: the node is there for them first.
+        // Static pods skip the resource check, because they take precedence on the node.
         if let Err(outcome) = self.check_security(&pod) {
             self.reject(&pod, &mut runtime, outcome);
         }
@@ -102,7 +102,7 @@ impl Dispatcher {
         }
     }
 
-    /// Its file is gone: it ends as if somebody had deleted it.
+    /// Terminates a static pod whose manifest was removed, as a graceful deletion would.
     async fn terminate_static(&mut self, uid: &str) {
         let Some(handle) = self.manager.pods.get(uid) else {
             return;
@@ -120,7 +120,7 @@ impl Dispatcher {
         self.send(uid, PodMessage::Pod(Arc::new(pod))).await;
     }
 
-    /// A worker has ended: its name is free.
+    /// Called when a worker exits. Starts the static pods that were waiting for its name.
     pub async fn start_waiting_statics(&mut self) {
         let waiting = std::mem::take(&mut self.statics.waiting);
         for (name, pod) in waiting {
@@ -133,7 +133,7 @@ impl Dispatcher {
         self.delete_orphaned_mirrors();
     }
 
-    /// The API has, or shows anew, a mirror of this node's.
+    /// Handles the creation or update of one of this node's mirror pods.
     pub async fn handle_mirror_update(&mut self, object: Value) {
         let name = (
             meta::namespace(&object).to_owned(),
@@ -150,7 +150,7 @@ impl Dispatcher {
         }
     }
 
-    /// Whether the API's object that has gone was a mirror.
+    /// Handles a pod deletion. Returns true if the pod was a mirror pod.
     pub async fn handle_mirror_deletion(&mut self, uid: &str) -> bool {
         self.statics.deleting.remove(uid);
         let mut mirrors = self.statics.mirrors.iter();
@@ -166,7 +166,7 @@ impl Dispatcher {
         true
     }
 
-    /// Removes mirrors of what no file holds.
+    /// Deletes the mirror pods that have no static pod.
     fn delete_orphaned_mirrors(&mut self) {
         if !self.statics.is_listed {
             return;
@@ -184,7 +184,7 @@ impl Dispatcher {
             if !self.statics.deleting.insert(meta::uid(&object).to_owned()) {
                 continue;
             }
-            // Those that have ended before.
+            // Reap finished background tasks.
             while self.background.try_join_next().is_some() {}
             let (context, shutdown) = (self.manager.context.clone(), self.shutdown.clone());
             self.background.spawn(async move {

@@ -1,4 +1,4 @@
-//! Reporting a pod's status: the newest one, only when it differs, and until the API has it.
+//! Pod status writer: patches a pod's latest status when it differs from the API server's, retrying until it succeeds.
 
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use serde_json::{Map, Value, json};
@@ -10,19 +10,19 @@ use trireme_client::{Client, PatchType};
 use trireme_model::typed::{Typed, Written};
 use trireme_model::{ambient, kinds, resize};
 
-/// Pauses between tries to write a status.
+/// Initial and maximum backoff for retrying a status write.
 pub(crate) const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 pub(crate) const MAX_BACKOFF: Duration = Duration::from_secs(5);
 
-/// How long the first words about a pod wait for better ones. Most pods run by then: one write does for two, and what counts
-/// does not queue behind what no longer does. Nobody sees the difference.
+/// How long a `Pending` status is held back. Most pods are running by then, which saves a write and keeps obsolete
+/// updates from delaying current ones. The delay is too short for users to notice.
 const PENDING_STATUS_DELAY: Duration = Duration::from_millis(200);
 
-/// How long a ready pod that names another image may take to be ready with it, before the gap is told. A kubelet says nothing
-/// between one container and the next, and clients count on that.
+/// How long an unready status is held back after a ready pod's image changes. The kubelet reports nothing between the
+/// old container and the new one, and clients rely on that.
 const IMAGE_CHANGE_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
-/// Fields that are the node's alone: removed where the node has nothing to say.
+/// Status fields that only the node sets. They are removed when the new status omits them.
 const NODE_OWNED_FIELDS: &[&str] = &[
     "reason",
     "message",
@@ -38,7 +38,7 @@ const NODE_OWNED_FIELDS: &[&str] = &[
 /// A version counter and the status to report.
 type VersionedStatus = (u64, Arc<PodStatus>);
 
-/// One pod's reporter.
+/// Writes one pod's status.
 pub(crate) struct StatusWriter {
     wanted: watch::Sender<VersionedStatus>,
     written: watch::Receiver<u64>,
@@ -57,7 +57,7 @@ pub(crate) fn revision(version: &str) -> u64 {
 }
 
 impl StatusWriter {
-    /// Starts with the status that the API has.
+    /// Starts the writer, with the pod's status in the API server as the baseline.
     pub fn start(client: Client, pod: &Arc<Pod>) -> Self {
         let (wanted, wanted_receiver) = watch::channel(VersionedStatus::default());
         let (written_sender, written) = watch::channel(0);
@@ -80,12 +80,12 @@ impl StatusWriter {
         }
     }
 
-    /// What the API has now.
+    /// Updates the baseline with the latest Pod object from the API server.
     pub fn observe(&self, pod: &Arc<Pod>) {
         self.base.send_replace(pod.clone());
     }
 
-    /// Wants this status reported.
+    /// Queues a status for writing.
     pub fn report(&self, status: &Arc<PodStatus>) {
         self.wanted.send_if_modified(|(version, current)| {
             if current == status {
@@ -97,12 +97,12 @@ impl StatusWriter {
         });
     }
 
-    /// Completes when the API has the newest status, or no such pod.
+    /// Completes when the API server has the latest status or the pod does not exist.
     pub fn flushed(&self) -> impl Future<Output = ()> + Send + 'static {
         let wanted = self.wanted.borrow().0;
         let mut written = self.written.clone();
         async move {
-            // An error means that the pod's worker has ended: nobody waits any more.
+            // An error means that the pod worker has exited, so there is nothing to wait for.
             let _ = written.wait_for(|version| *version >= wanted).await;
         }
     }
@@ -112,11 +112,11 @@ fn revision_of(pod: &Pod) -> u64 {
     revision(pod.metadata.resource_version.as_deref().unwrap_or_default())
 }
 
-/// The newest status, after a moment where it says no more than that the node is at it.
+/// Returns the latest status, after a short delay if its phase is `Pending`.
 async fn next_status(wanted: &mut watch::Receiver<VersionedStatus>) -> VersionedStatus {
     let is_past_pending =
         |(_, status): &VersionedStatus| status.phase.as_deref() != Some("Pending");
-    // Nothing better came, or nobody is left who could say it.
+    // On a timeout or a closed channel, use the current status.
     let _ = tokio::time::timeout(PENDING_STATUS_DELAY, wanted.wait_for(is_past_pending)).await;
     wanted.borrow_and_update().clone()
 }
@@ -138,9 +138,9 @@ struct Task {
     namespace: String,
     name: String,
     uid: String,
-    /// The newest that is known to be in the API.
+    /// The latest known Pod object in the API server.
     baseline: Arc<Pod>,
-    /// Until when it is not called unready for a new image.
+    /// Until this time, an unready status caused by an image change is held back.
     image_change_deadline: Option<Instant>,
     base: watch::Receiver<Arc<Pod>>,
 }
@@ -159,7 +159,7 @@ impl Task {
                 self.set_baseline(base);
             }
             if let Some(until) = self.image_change_deadline.take_if(|_| !is_ready(&status)) {
-                // Either way the newest is told then.
+                // Whether or not the wait times out, the latest status is written next.
                 let _ =
                     tokio::time::timeout_at(until, wanted.wait_for(|(_, it)| is_ready(it))).await;
                 continue;
@@ -188,7 +188,7 @@ impl Task {
         self.baseline = pod;
     }
 
-    /// True when the API has the status, or has no place for it.
+    /// Patches the status. Returns false if the write should be retried.
     async fn write(&mut self, status: &PodStatus) -> bool {
         let Ok(status) = status.write() else {
             return true;
@@ -212,13 +212,13 @@ impl Task {
             .await;
         match patched {
             Ok(object) => {
-                // What cannot be read comes by the watch, or never mattered.
+                // If the response cannot be parsed, the watch delivers the update.
                 if let Ok(pod) = Pod::read(object) {
                     self.set_baseline(Arc::new(pod));
                 }
                 true
             }
-            // Gone, or another pod of that name by now.
+            // The pod was deleted or replaced by one with the same name.
             Err(error) if error.is_not_found() || error.is_conflict() => true,
             Err(error) if error.is_transient() || error.status().is_none() => {
                 tracing::debug!(pod = self.name, %error, "failed to update a pod's status; retrying");
@@ -235,7 +235,7 @@ impl Task {
     }
 }
 
-/// The patch that leads from one status to the other; none if there is nothing to do.
+/// Returns the strategic merge patch from one status to another, or `None` if they are equivalent.
 pub(crate) fn status_patch(old: &Value, new: &Value) -> Option<Value> {
     let empty = Map::new();
     let old = old.as_object().unwrap_or(&empty);
@@ -251,7 +251,7 @@ pub(crate) fn status_patch(old: &Value, new: &Value) -> Option<Value> {
                     patch.insert(key.clone(), changed);
                 }
             }
-            // Merged by address otherwise: the old one would stay.
+            // Replace the list. A strategic merge would key it by IP and keep the old address.
             "podIPs" | "hostIPs" => {
                 let mut list = value.as_array().cloned().unwrap_or_default();
                 if old.contains_key(key) {
@@ -276,7 +276,7 @@ fn changed_conditions(old: Option<&Value>, new: &Value) -> Option<Value> {
     let list = |value: Option<&Value>| value.and_then(Value::as_array).cloned().unwrap_or_default();
     let (old, new) = (list(old), list(Some(new)));
     let mut changed = Vec::new();
-    // These are there only while they hold.
+    // These conditions are deleted when they no longer apply.
     for name in [resize::PENDING, resize::IN_PROGRESS, ambient::CONDITION] {
         let has_condition = |list: &[Value]| list.iter().any(|it| it["type"] == name);
         if has_condition(&old) && !has_condition(&new) {
@@ -289,7 +289,7 @@ fn changed_conditions(old: Option<&Value>, new: &Value) -> Option<Value> {
             continue;
         }
         let mut condition = condition;
-        // What the condition no longer says has to be taken away explicitly.
+        // A merge keeps omitted fields, so clear them explicitly.
         for key in ["reason", "message"] {
             if condition.get(key).is_none() && before.is_some_and(|b| b.get(key).is_some()) {
                 condition[key] = Value::Null;
@@ -323,7 +323,7 @@ mod tests {
         assert_eq!(next.0, 2);
         assert!(begin.elapsed() < PENDING_STATUS_DELAY);
 
-        // What goes on for longer is told.
+        // A status that stays `Pending` is written after the delay.
         let begin = Instant::now();
         sender.send_replace((3, status("Pending")));
         assert_eq!(next_status(&mut wanted).await.0, 3);

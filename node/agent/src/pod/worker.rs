@@ -1,4 +1,4 @@
-//! One pod: decides, carries out, reports, keeps its state on disk.
+//! Pod worker: plans one pod's actions, executes them, publishes its status and checkpoints its state.
 
 use crate::context::mailbox::{PodMessage, Sandboxed};
 use crate::context::object_cache;
@@ -23,25 +23,25 @@ use trireme_node_lifecycle::{
     Action, EventRecord, Instance, PodRuntime, Report, VolumeState, containers, decide, manifest,
 };
 
-/// Reports and changes waiting for a worker; whoever sends more waits, as the worker never waits
+/// Capacity of a worker's mailbox. Senders block when it is full, which cannot deadlock because the worker never waits
 /// for a sender.
 const MAILBOX_CAPACITY: usize = 256;
-/// Plans that may follow each other without anything happening; a pod comes to rest within ten.
+/// Limit on consecutive plans without new input. A pod normally converges within ten.
 const MAX_SYNC_ROUNDS: u32 = 100;
-/// Pause before volumes whose contents could not be renewed are tried again.
+/// Delay before retrying a failed volume refresh.
 const REFRESH_RETRY_S: i64 = 10;
 
 /// Drives one pod.
 pub(crate) struct Worker {
     pub manager: Arc<PodManager>,
     pub pod: Arc<Pod>,
-    /// The same with what the node has granted to it.
+    /// The pod with its allocated resources.
     pub allocated_pod: Arc<Pod>,
     pub uid: String,
     pub runtime: PodRuntime,
     pub directory: PodDirectory,
     pub sandbox: Option<Sandboxed>,
-    /// While the node's proxy serves it, or is to.
+    /// Set while the pod is enrolled, or being enrolled, in the ambient mesh.
     pub membership: Option<Membership>,
     pub tasks: JoinSet<()>,
     /// Containers that are being removed from the runtime.
@@ -50,14 +50,14 @@ pub(crate) struct Worker {
     mailbox: mpsc::Receiver<PodMessage>,
     snapshot: watch::Sender<PodSnapshot>,
     status: Option<StatusWriter>,
-    /// In its place where the pod is static.
+    /// Used instead of `status` for a static pod.
     mirror: Option<Mirror>,
     saved: Option<PodRuntime>,
     refreshing: bool,
     refresh_again: bool,
     refresh_at: Option<Timestamp>,
-    /// The API has said that the pod is still wanted. One that an earlier agent left may have been replaced meanwhile: what
-    /// runs of it goes on, and nothing is started.
+    /// True once the pod's source has confirmed it. An adopted pod may have been replaced while the agent was down, so
+    /// until then its containers keep running but nothing is started.
     confirmed: bool,
     shutdown: CancellationToken,
 }
@@ -70,7 +70,7 @@ impl Worker {
         shutdown: CancellationToken,
     ) -> (PodHandle, Worker) {
         let pod = Arc::new(pod);
-        // A pod that the node takes gets what it asks for.
+        // An admitted pod is allocated the resources that it requests.
         let requested = || Allocation::of(&pod);
         runtime.allocated.get_or_insert_with(requested);
         let allocated_pod = resize::allocated_pod(&pod, &runtime);
@@ -113,7 +113,7 @@ impl Worker {
         (handle, worker)
     }
 
-    /// Runs until the pod is forgotten or the agent ends.
+    /// Runs until the pod is removed or the agent shuts down.
     pub async fn run(mut self, inventory: Option<Arc<Inventory>>) {
         if let Err(error) = self.directory.save_pod(&self.pod) {
             tracing::error!(uid = self.uid, %error, "failed to checkpoint a pod");
@@ -132,7 +132,7 @@ impl Worker {
         if let Some(inventory) = inventory {
             self.confirmed = false;
             self.adopt(&inventory).await;
-            // Tokens of the last agent are not known to this one.
+            // The previous agent's tokens are not cached, so refresh the volumes now.
             self.refresh_at = Some(trireme_client::now());
         }
         loop {
@@ -169,14 +169,15 @@ impl Worker {
                 () = wake => self.refresh_if_due(),
                 () = self.shutdown.cancelled() => return,
             }
-            // Whatever else has arrived is taken into the same decision.
+            // Drain the mailbox, so that one plan covers all pending messages.
             while let Ok(mail) = self.mailbox.try_recv() {
                 self.handle_message(mail);
             }
         }
     }
 
-    /// Decides and begins until nothing more is to be begun. True if the pod is to be forgotten.
+    /// Plans and starts actions until no action is left. Returns whether the pod is to be removed, and the next wake-up
+    /// time.
     fn sync_pod(&mut self) -> (bool, Option<Timestamp>) {
         for _ in 0..MAX_SYNC_ROUNDS {
             let now = trireme_client::now();
@@ -188,7 +189,7 @@ impl Worker {
             for action in &plan.actions {
                 self.runtime.begin(action, now);
             }
-            // Before anything is carried out: whoever comes after must know of it.
+            // Checkpoint before executing, so that the next agent knows about the actions.
             self.save();
             if plan.actions.is_empty() {
                 self.sync_mesh_membership();
@@ -274,7 +275,7 @@ impl Worker {
         }
     }
 
-    /// Keeps the state on disk; what probes counted is not worth a write each time.
+    /// Checkpoints the runtime state. Probe counters are omitted to avoid a write after every probe.
     fn save(&mut self) {
         let mut persistent = self.runtime.clone();
         for record in persistent.containers.values_mut() {
@@ -332,7 +333,7 @@ impl Worker {
                 self.observe(Report::TryAgain);
                 self.refresh();
             }
-            // It is looked at with every decision.
+            // Mesh membership is checked on every sync.
             PodMessage::MeshChanged => {}
             PodMessage::Report(report) => self.handle_report(*report),
             PodMessage::Mirror(snapshot) => {
@@ -365,7 +366,7 @@ impl Worker {
         }
     }
 
-    /// Takes note of the pod's namespaces, of the node's ports that lead to them, and of policies' subject.
+    /// Records the pod's sandbox and updates its host ports and NetworkPolicy state.
     pub fn set_sandbox(&mut self, sandbox: Option<Sandboxed>) {
         let rules = sandbox
             .as_ref()
@@ -409,13 +410,13 @@ impl Worker {
         if is_start {
             start::watch_exit(self, &container, attempt);
         } else {
-            // The exit is on disk here before it is removed there.
+            // Checkpoint the exit before removing the container from the runtime.
             self.save();
             self.remove_instance(&container, attempt);
         }
     }
 
-    /// Removes an ended instance from the runtime; its log stays.
+    /// Removes an exited container from the runtime. Its log is kept.
     pub fn remove_instance(&mut self, container: &str, attempt: u32) {
         let id = crate::host::container_id::container_id(&self.uid, container, attempt);
         let runtime = self.manager.runtime.clone();
@@ -479,7 +480,7 @@ impl Worker {
         }
     }
 
-    /// Brings volumes from the API up to date, in a task of its own.
+    /// Refreshes the ConfigMap, Secret, downward API and projected volumes in a separate task.
     fn refresh(&mut self) {
         let any = volumes::volumes(&self.pod).any(volumes::payload::is_api_volume);
         if !any || self.runtime.volumes != VolumeState::Ready {
@@ -508,10 +509,10 @@ impl Worker {
         });
     }
 
-    /// Deletes the API object once it shows the pod's last status.
+    /// Deletes the Pod object after its final status has been written.
     fn delete_object(&mut self) {
         let Some(writer) = &self.status else {
-            // Of a static pod the API has a mirror, which goes when nothing runs any more.
+            // A static pod has only a mirror pod, which is deleted after the worker exits.
             self.observe(Report::Deleted);
             return;
         };
@@ -525,7 +526,7 @@ impl Worker {
         });
     }
 
-    /// Removes every trace of the pod.
+    /// Releases all of the pod's resources and removes its directory.
     async fn clean_up(&mut self) {
         self.tasks.shutdown().await;
         for removal in self.removals.drain(..) {
@@ -549,7 +550,7 @@ impl Worker {
         }
     }
 
-    /// The container's spec by name.
+    /// Returns the spec of the named container.
     pub fn container(&self, name: &str) -> Option<k8s_openapi::api::core::v1::Container> {
         containers(&self.allocated_pod)
             .into_iter()

@@ -1,4 +1,4 @@
-//! AppArmor on this machine: the profiles that are loaded, and the runtime's own, which is when the first container needs it.
+//! AppArmor: selects a container's profile, and loads the runtime default profile when a container first needs it.
 
 use crate::host::machine;
 use k8s_openapi::api::core::v1::{Container, Pod};
@@ -10,16 +10,16 @@ use tokio::process::Command;
 use tokio::sync::Mutex;
 use trireme_node_lifecycle::lsm::{self, Profile};
 
-/// As the profile calls itself.
+/// Name of the default profile, as declared in `apparmor.profile`.
 const DEFAULT_PROFILE_NAME: &str = "trireme-default";
 const PROFILE: &str = include_str!("apparmor.profile");
 const PARSER: &str = "apparmor_parser";
-/// The kernel's list, with lines `name (mode)`.
+/// The kernel's list of loaded profiles, one `name (mode)` per line.
 const PROFILES: &str = "/sys/kernel/security/apparmor/profiles";
-/// It takes a fraction of a second.
+/// Timeout for loading the profile, which normally takes less than a second.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The name of the container's profile, if it has one, on the node that keeps its state in `data`.
+/// Returns the name of the container's AppArmor profile, if any. `data` is the node's data directory.
 pub(crate) async fn profile(
     pod: &Pod,
     container: &Container,
@@ -34,7 +34,7 @@ pub(crate) async fn profile(
         Profile::Named(name) => Ok(Some(name)),
         Profile::Default if !is_privileged => default_profile(data).await.map(Some),
         Profile::Unspecified if !is_privileged && machine::security_modules().app_armor => {
-            // As with containerd, a machine without the tools runs the pods that ask for nothing.
+            // As with containerd, pods that request no profile still run on a host without the AppArmor tools.
             static WARNED: Once = Once::new();
             let warn_once = |cause: &String| {
                 WARNED.call_once(|| {
@@ -50,7 +50,8 @@ pub(crate) async fn profile(
     }
 }
 
-/// The name of the runtime's own. It is loaded by each agent, whose release may have another, and again when it was removed.
+/// Loads the default profile if necessary and returns its name. Each agent process loads it once, since releases may
+/// differ, and again if it was removed.
 async fn default_profile(data: &Path) -> Result<String, String> {
     static LOADED: Mutex<bool> = Mutex::const_new(false);
     let mut loaded = LOADED.lock().await;
@@ -63,7 +64,8 @@ async fn default_profile(data: &Path) -> Result<String, String> {
     Ok(DEFAULT_PROFILE_NAME.to_owned())
 }
 
-/// Where the list cannot be read, or for a profile of another namespace or a stack of them, the container's start finds out.
+/// Returns true if the profile is certainly not loaded. If the list is unreadable, or the profile is namespaced or
+/// stacked, the container start detects it instead.
 fn is_missing(name: &str) -> bool {
     let is_plain = !name.starts_with(':') && !name.contains("//&");
     is_plain && std::fs::read_to_string(PROFILES).is_ok_and(|list| !is_listed(&list, name))

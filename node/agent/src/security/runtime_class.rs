@@ -1,12 +1,12 @@
-//! Runtime classes: which of them this node can run.
+//! RuntimeClass support: checks that this node has the class's handler.
 
 use trireme_client::Client;
 use trireme_model::kinds;
 
-/// What nodes elsewhere call the ordinary way to run containers, which is the only one here.
+/// Common handler names for the default runtime, the only one that this node has.
 pub(crate) const HANDLERS: [&str; 3] = ["", "runc", "youki"];
 
-/// Refuses a pod of a class that asks for another way. The class was there when the pod was made.
+/// Fails if the pod's RuntimeClass names an unsupported handler. The class existed when the pod was created.
 pub(crate) async fn check(client: &Client, class: &str) -> Result<(), String> {
     if class.is_empty() {
         return Ok(());

@@ -1,4 +1,4 @@
-//! Who a container runs as, what it may ask of the kernel, and whose processes it sees.
+//! Security context: a container's user and groups, seccomp profile and PID namespace.
 
 use k8s_openapi::api::core::v1::{Container, Pod, PodSecurityContext, SecurityContext};
 use std::path::{Path, PathBuf};
@@ -6,7 +6,7 @@ use trireme_container::{ContainerState, PidNamespace, Runtime, Seccomp, User};
 use trireme_image::Image;
 use trireme_node_lifecycle::StartFailure;
 
-/// Where the kubelet has its `Localhost` profiles, and other tools put them.
+/// The kubelet's directory for `Localhost` seccomp profiles, where other tools install them.
 const SECCOMP_PROFILES: &str = "/var/lib/kubelet/seccomp";
 
 pub(crate) struct Identity {
@@ -14,7 +14,7 @@ pub(crate) struct Identity {
     pub home: Option<String>,
 }
 
-/// Who the container runs as.
+/// Resolves the user and groups that the container runs as, and enforces `runAsNonRoot`.
 pub(crate) fn identity(
     pod: &Pod,
     container: &Container,
@@ -63,7 +63,8 @@ pub(crate) fn identity(
         .and_then(|gid| u32::try_from(gid).ok())
         .unwrap_or(resolved.gid);
     let strict = pod_context.supplemental_groups_policy.as_deref() == Some("Strict");
-    // Its own group among them: else a program that sets its group would shed it, and what is closed to it.
+    // Include the primary group. Otherwise a setgid binary could drop it and bypass permissions that deny that group
+    // access.
     let mut groups = vec![gid];
     if !strict {
         groups.extend(resolved.supplemental_gids.iter().filter(|it| **it != gid));
@@ -88,7 +89,7 @@ pub(crate) fn identity(
     })
 }
 
-/// Which system calls the container may make: its own profile, else the pod's, else all.
+/// Returns the seccomp profile: the container's, else the pod's, else unconfined.
 pub(crate) fn seccomp(pod: &PodSecurityContext, own: &SecurityContext) -> Seccomp {
     let profile = own
         .seccomp_profile
@@ -105,8 +106,7 @@ pub(crate) fn seccomp(pod: &PodSecurityContext, own: &SecurityContext) -> Seccom
     }
 }
 
-/// The process namespace of the container that an ephemeral one is to look into
-/// (`targetContainerName`); none for any other container.
+/// Returns the PID namespace of an ephemeral container's `targetContainerName`, or `None` if there is no target.
 pub(crate) fn target_pid_namespace(
     runtime: &Runtime,
     pod: &Pod,

@@ -1,5 +1,4 @@
-//! SELinux on this machine: what its policy has for containers, which categories are each pod's, and the labels of what a
-//! container mounts.
+//! SELinux: reads the host's container policy, allocates MCS categories to pods, and relabels what a container mounts.
 
 use crate::context::pod_index::PodIndex;
 use crate::host::checkpoint::{self, PodDirectory};
@@ -15,12 +14,13 @@ use trireme_container::{PodSandbox, SeLinux};
 use trireme_node_lifecycle::lsm::labels::{self, Categories, Label, Policy};
 
 const CONFIG: &str = "/etc/selinux/config";
-/// Where a policy for containers that is installed beside the machine's has its labels.
+/// Contexts file of a container policy that is installed in addition to the host's policy.
 const CONTAINER_CONTEXTS: &str = "/usr/share/containers/selinux/contexts";
-/// Takes a label that the policy knows, and no other.
+/// Writing a label to this file succeeds only if the policy considers it valid.
 const CONTEXT_CHECK_FILE: &str = "/sys/fs/selinux/context";
 
-/// The labels of an instance of a container, which its files and volumes then have, too; none on a machine without SELinux.
+/// Computes a container's SELinux labels and relabels its files and volumes. Returns no labels on a host without
+/// SELinux.
 pub(crate) async fn prepare(
     pods: &PodIndex,
     pod: &Pod,
@@ -86,7 +86,8 @@ pub(crate) async fn prepare(
                 relabel(&path, policy.shared_label(&pod, categories, mounts_it))?;
             }
         }
-        // The root shows one label for all its files, but for one that a program maps the kernel also goes by the layer's.
+        // The root file system is mounted with one label for all files, but for `mmap` the kernel also checks the label
+        // in the underlying layer.
         for layer in layers {
             relabel(&layer, Some(policy.layers.clone()))?;
         }
@@ -100,7 +101,7 @@ pub(crate) async fn prepare(
     done.map_err(|error| error.to_string())?
 }
 
-/// Read for each container: a policy may be installed while the node runs.
+/// Reads the container policy. This happens for each container, because a policy may be installed while the node runs.
 fn policy() -> Result<Policy, String> {
     let config = std::fs::read_to_string(CONFIG).unwrap_or_default();
     let mut lines = config.lines();
@@ -122,7 +123,7 @@ fn policy() -> Result<Policy, String> {
     let text = text.map_err(|error| missing(format!("{file}: {error}")))?;
     let policy = Policy::read(&text);
     let policy = policy.ok_or_else(|| missing(format!("{file} lacks `process` or `file`")))?;
-    // Debian 12's names types that it does not have.
+    // Debian 12's contexts file names types that its policy does not define.
     let labels = [&policy.process, &policy.files, &policy.layers];
     let unknown = labels.into_iter().find(|it| !is_valid_label(it));
     match unknown {
@@ -131,13 +132,15 @@ fn policy() -> Result<Policy, String> {
     }
 }
 
-/// Who may not ask finds out when the label is used.
+/// Returns false if the policy rejects the label. Without permission to check, an invalid label fails later, when it is
+/// used.
 fn is_valid_label(label: &Label) -> bool {
     let checked = std::fs::write(CONTEXT_CHECK_FILE, label.to_string());
     !checked.is_err_and(|error| error.kind() == io::ErrorKind::InvalidInput)
 }
 
-/// The pod's own, for as long as its directory is there: none that another pod of the node has or names.
+/// Returns the pod's MCS categories, which it keeps while its directory exists. They differ from those that other pods
+/// on the node have or request.
 fn categories(directory: &PodDirectory, others: &[Arc<Pod>]) -> Result<Categories, String> {
     static ALLOCATION_LOCK: Mutex<()> = Mutex::new(());
     let _guard = lock(&ALLOCATION_LOCK);

@@ -1,4 +1,4 @@
-//! Users of pods' own: which of the host's each pod has, from its first sandbox until it is forgotten.
+//! User namespaces: allocates a range of host UIDs to each pod, from its first sandbox until the pod is removed.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
@@ -10,12 +10,12 @@ use crate::host::checkpoint::{self, PodDirectory, Record};
 
 pub(crate) struct UserNamespaces {
     ranges: Result<IdRanges, String>,
-    /// The first of each pod's, by uid.
+    /// First host UID of each pod's range, by pod UID.
     allocated: Mutex<BTreeMap<String, u32>>,
 }
 
 impl UserNamespaces {
-    /// With what an earlier agent gave.
+    /// Restores the ranges that the previous agent allocated.
     pub fn new(config: &AgentConfig, records: &[Record]) -> Self {
         let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
         let ranges = IdRanges::read(&read("/etc/subuid"), &read("/etc/subgid"), config.max_pods)
@@ -34,13 +34,13 @@ impl UserNamespaces {
     }
 
     fn allocated(&self) -> MutexGuard<'_, BTreeMap<String, u32>> {
-        // A panic while holding it leaves the map as it was.
+        // Ignore poisoning: a panic under the lock leaves the map consistent.
         self.allocated
             .lock()
             .unwrap_or_else(|poison| poison.into_inner())
     }
 
-    /// The first user of the pod's range; the same each time.
+    /// Returns the first host UID of the pod's range, allocating the range on the first call.
     pub fn allocate(&self, uid: &str, directory: &PodDirectory) -> Result<u32, String> {
         let mut allocated = self.allocated();
         if let Some(first) = allocated.get(uid) {

@@ -1,8 +1,7 @@
-//! Files of a ConfigMap, Secret or projection: replaced all at once.
+//! Atomic writer for ConfigMap, Secret, downward API and projected volumes.
 //!
-//! The layout is Kubernetes' own, which programs rely on: the files are in a directory named by
-//! the time, `..data` points to it, and every visible name is a link through `..data`; so one
-//! rename changes all of them.
+//! The layout is the kubelet's, and applications rely on it. The files are in a timestamped directory, `..data` is a
+//! symlink to it, and each visible name is a symlink through `..data`. One rename therefore updates all files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -14,7 +13,7 @@ use std::path::{Component, Path, PathBuf};
 pub(crate) struct File {
     pub bytes: Vec<u8>,
     pub mode: u32,
-    /// None: root.
+    /// The owner's UID, or `None` for root.
     pub owner: Option<u32>,
 }
 
@@ -23,7 +22,7 @@ pub(crate) type Payload = BTreeMap<PathBuf, File>;
 
 const DATA: &str = "..data";
 
-/// Whether a path may be in a payload: relative, without `..`.
+/// Validates a payload path, which must be relative and must not contain `..`.
 pub(crate) fn check_path(path: &str) -> Result<PathBuf, String> {
     let path = PathBuf::from(path);
     let is_valid = !path.as_os_str().is_empty()
@@ -41,7 +40,7 @@ pub(crate) fn check_path(path: &str) -> Result<PathBuf, String> {
     }
 }
 
-/// Makes the directory show exactly these files; false if it did already.
+/// Updates the directory to contain exactly these files. Returns false if it already did.
 pub(crate) fn write(directory: &Path, payload: &Payload, group: Option<u32>) -> io::Result<bool> {
     std::fs::create_dir_all(directory)?;
     let data = directory.join(DATA);
@@ -90,7 +89,7 @@ pub(crate) fn write(directory: &Path, payload: &Payload, group: Option<u32>) -> 
     Ok(true)
 }
 
-/// The visible names: one link for each first part of a path.
+/// Updates the visible symlinks: one for each top-level path component.
 fn update_links(directory: &Path, payload: &Payload) -> io::Result<()> {
     let wanted: BTreeSet<PathBuf> = payload
         .keys()

@@ -1,6 +1,6 @@
-//! Volumes that pods get as block devices, without a file system: a driver's, or a disk of this machine.
+//! Raw block volumes, backed by a CSI driver or a local disk.
 //!
-//! A container gets a node of its own for the device, and its cgroup lets it in.
+//! The container gets its own device node, and its device cgroup allows access to it.
 
 use super::claim;
 use crate::host::checkpoint::PodDirectory;
@@ -10,28 +10,28 @@ use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use trireme_container::Device;
 
-/// Where drivers put devices: the kubelet's place, which is not among the pods' volumes.
+/// The kubelet's directory for CSI block devices. It is outside the pods' volume directories.
 const DEVICES_DIR: &str = "plugins/kubernetes.io/csi/volumeDevices";
 
-/// Where a driver prepares a device for all pods.
+/// Returns the staging path of a block volume, shared by all pods.
 pub(super) fn staging_path(node: &Path, volume: &str) -> PathBuf {
     node.join(DEVICES_DIR).join("staging").join(volume)
 }
 
-/// Where it publishes it to one.
+/// Returns the publish path of a block volume for one pod.
 pub(super) fn publish_path(pod: &PodDirectory, volume: &str) -> PathBuf {
     let volume = pod.data().join(DEVICES_DIR).join("publish").join(volume);
     volume.join(pod.uid())
 }
 
-/// What drivers leave when they have taken a device away.
+/// Removes what a driver leaves behind after unpublishing a device.
 pub(super) fn clear(published: &Path) {
     let _ = std::fs::remove_file(published);
-    // Of the volume, when no pod has it any more.
+    // Remove the volume's directory if no other pod uses it.
     let _ = published.parent().map(std::fs::remove_dir);
 }
 
-/// Refuses what is there and is no block device.
+/// Fails unless the path is a block device.
 pub(super) fn require_block_device(path: &Path) -> io::Result<()> {
     let invalid = |cause: String| io::Error::other(format!("{}: {cause}", path.display()));
     match std::fs::metadata(path) {
@@ -41,7 +41,7 @@ pub(super) fn require_block_device(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Containers use a volume as what it is; otherwise what is wrong, in the kubelet's words.
+/// Checks that containers use the volume according to its `volumeMode`. Errors use the kubelet's message.
 pub(super) fn check(pod: &Pod, volume: &str, is_block: bool) -> Result<(), String> {
     let spec = pod.spec.iter();
     let mut containers = spec.flat_map(|spec| {
@@ -74,7 +74,7 @@ pub(crate) fn mode_mismatch(volume: &str, is_block: bool) -> String {
     format!("volume {volume} has volumeMode {mode}, but is specified in {field}")
 }
 
-/// The devices of a container's volumes.
+/// Returns the devices for a container's `volumeDevices`.
 pub(crate) fn devices(
     container: &Container,
     directory: &PodDirectory,

@@ -1,5 +1,5 @@
-//! Volumes that a pod has through a claim: found once, when the pod is set up, and kept on disk with the pod. A claim that
-//! is to go takes nothing away from a pod that has it.
+//! PersistentVolumeClaim volumes. A claim is resolved once, during pod setup, and checkpointed with the pod, so that
+//! deleting the claim does not affect a pod that already uses it.
 
 use super::block;
 use super::local_path::{self, Records};
@@ -20,15 +20,15 @@ use trireme_model::typed::Typed;
 use trireme_model::volumes::{LOCAL_PATH, NODE_LABEL, PROVISIONED_BY, claim_of};
 use trireme_node_lifecycle::EventRecord;
 
-/// Where a claim's volume is on this node.
+/// The location of a claim's volume on this node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ResolvedVolume {
     pub path: PathBuf,
     pub read_only: bool,
-    /// It is a device, without a file system.
+    /// True for a raw block device.
     #[serde(default)]
     pub block: bool,
-    /// Its files are to get the pod's label of SELinux.
+    /// True if the files are to be relabelled with the pod's SELinux label.
     #[serde(default)]
     pub takes_labels: bool,
 }
@@ -41,12 +41,12 @@ pub(crate) fn is_claim(volume: &Volume) -> bool {
     volume.persistent_volume_claim.is_some() || volume.ephemeral.is_some()
 }
 
-/// What was found when the pod was set up.
+/// Returns the volume location that was checkpointed during pod setup.
 pub(crate) fn resolved(directory: &PodDirectory, volume: &str) -> Option<ResolvedVolume> {
     checkpoint::read_json(&record(directory, volume))
 }
 
-/// Every place that claims of a pod lead to.
+/// Returns the host paths of all of a pod's claims.
 pub(super) fn volume_paths(directory: &PodDirectory) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(directory.claims()).into_iter().flatten();
     let records = entries.flatten().map(|entry| entry.path());
@@ -56,7 +56,7 @@ pub(super) fn volume_paths(directory: &PodDirectory) -> Vec<PathBuf> {
         .collect()
 }
 
-/// Finds a claim's volume, and makes its directory or mounts it where this node is the one to do that.
+/// Resolves a claim's volume and, where necessary, creates its directory or mounts it.
 pub(super) async fn prepare(
     manager: &VolumeManager,
     directory: &PodDirectory,
@@ -64,7 +64,7 @@ pub(super) async fn prepare(
     volume: &Volume,
 ) -> Result<(), String> {
     if let Some(found) = resolved(directory, &volume.name) {
-        // What the machine's last start has unmounted is mounted again, whatever became of the claim.
+        // After a reboot, remount from the checkpoint regardless of the claim's current state.
         return match Entry::read(directory, &volume.name) {
             Some(entry) => {
                 let remote = entry.record.remote;
@@ -101,7 +101,7 @@ pub(super) async fn prepare(
             if let Source::Provisioned(_) = source {
                 provision(manager, pod, &claim, &persistent, &path).await?;
             }
-            // What lies on a hostPath is the host's, and a device has no files.
+            // `fsGroup` does not apply to hostPath volumes, which belong to the host, or to block devices.
             let has_files = !matches!(source, Source::Host(..) | Source::Device(..));
             let is_ours = !read_only && has_files;
             let group = FsGroup::of(pod).filter(|_| is_ours);
@@ -125,7 +125,7 @@ pub(super) async fn prepare(
     blocking(move || {
         std::fs::create_dir_all(record.parent().unwrap_or(Path::new("/")))?;
         let bytes = serde_json::to_vec(&found).map_err(io::Error::other)?;
-        // Containers that start after a power cut look for it.
+        // Write durably, because containers need the record after a power failure.
         trireme_atomic_file::replace(&record, &bytes)
     })
     .await
@@ -158,7 +158,7 @@ async fn provision(
     ensured.map_err(|error| error.to_string())
 }
 
-/// The name of the volume that the claim has for good.
+/// Returns the name of the PersistentVolume that the claim is bound to.
 fn bound_volume<'a>(
     pod: &Pod,
     volume: &Volume,
@@ -187,9 +187,9 @@ fn bound_volume<'a>(
 enum Source {
     /// A directory that this node creates: see [`local_path`].
     Provisioned(PathBuf),
-    /// One that is there already.
+    /// An existing local directory.
     Local(PathBuf),
-    /// A disk of this machine.
+    /// A local block device.
     Device(PathBuf),
     Host(HostPathVolumeSource, PathBuf),
 }
@@ -223,7 +223,7 @@ fn is_block(volume: &PersistentVolume) -> bool {
     spec.is_some_and(|spec| spec.volume_mode.as_deref() == Some("Block"))
 }
 
-/// Whether the claim has the volume, and the node can mount such ones at all.
+/// Checks that the volume is bound to this claim and that its volume mode is supported.
 fn check(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Result<(), String> {
     let spec = volume
         .spec
@@ -240,7 +240,7 @@ fn check(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Result<(),
     Ok(())
 }
 
-/// What a volume is whose files lie on this machine.
+/// Returns the source of a hostPath or local PersistentVolume.
 fn source(
     volume: &PersistentVolume,
     directory: &PodDirectory,

@@ -1,5 +1,5 @@
-//! Volumes that are images. The name is looked up once for a pod: all its containers see the same files, however often they
-//! are started. Each of them mounts the layers itself.
+//! Image volumes. The reference is resolved once per pod, so all containers see the same files across restarts. Each
+//! container mounts the layers itself.
 
 use crate::host::checkpoint::{self, PodDirectory};
 use k8s_openapi::api::core::v1::{ImageVolumeSource, Pod};
@@ -9,17 +9,17 @@ fn record(directory: &PodDirectory, volume: &str) -> PathBuf {
     directory.volumes().join("kubernetes.io~image").join(volume)
 }
 
-/// The pod's volumes of this kind, with their names.
+/// Returns the pod's image volumes with their names.
 pub(crate) fn all(pod: &Pod) -> impl Iterator<Item = (&str, &ImageVolumeSource)> {
     super::volumes(pod).filter_map(|it| Some((it.name.as_str(), it.image.as_ref()?)))
 }
 
-/// What the volume is made of, once that is settled.
+/// Returns the volume's layers, once they are resolved.
 pub(crate) fn layers(directory: &PodDirectory, volume: &str) -> Option<Vec<PathBuf>> {
     checkpoint::read_json(&record(directory, volume))
 }
 
-/// Settles it, unless another container has meanwhile.
+/// Records the volume's layers, unless another container already did.
 pub(crate) fn record_layers(
     directory: &PodDirectory,
     volume: &str,

@@ -1,4 +1,4 @@
-//! Giving a volume's files the label of SELinux that opens them to the pod.
+//! SELinux relabelling of volumes, so that the pod can access their files.
 
 use super::ownership::each_file;
 use super::{claim, host_path, is_read_only};
@@ -11,14 +11,14 @@ use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 use trireme_container::LABEL_ATTRIBUTE;
 
-/// With a pod's label on one of these the machine would not work any more.
+/// System directories that must never be relabelled, because that would break the host.
 const SYSTEM_DIRS: [&str; 16] = [
     "/", "/bin", "/boot", "/dev", "/etc", "/home", "/lib", "/proc", "/root", "/run", "/sbin",
     "/sys", "/tmp", "/usr", "/var", "/var/lib",
 ];
 
-/// Where a volume is, if the node is to label it. What is the host's or another machine's keeps the labels that it has, and an
-/// image is not one pod's.
+/// Returns a volume's path if it is to be relabelled. hostPath and NFS volumes keep their labels, and images are shared
+/// between pods.
 pub(crate) fn relabel_path(directory: &PodDirectory, volume: &Volume) -> Option<PathBuf> {
     if claim::is_claim(volume) {
         let found = claim::resolved(directory, &volume.name)?;
@@ -31,7 +31,7 @@ pub(crate) fn relabel_path(directory: &PodDirectory, volume: &Volume) -> Option<
     (!is_exempt).then(|| host_path(directory, volume))
 }
 
-/// Labels a file, or a directory with all that is in it. The directory itself comes last, and says from then on that all is done.
+/// Relabels a file or a directory tree. The root is labelled last, which marks the relabelling as complete.
 pub(crate) fn relabel(path: &Path, label: &str) -> io::Result<()> {
     let path = path.canonicalize()?;
     if SYSTEM_DIRS.iter().any(|it| path == Path::new(it)) {
@@ -39,7 +39,7 @@ pub(crate) fn relabel(path: &Path, label: &str) -> io::Result<()> {
             "relabelling a system directory is not allowed",
         ));
     }
-    // One that is longer is another.
+    // A label that does not fit in the buffer is a different label.
     let mut present = vec![0; label.len() + 1];
     if let Ok(length) = rustix::fs::getxattr(&path, LABEL_ATTRIBUTE, &mut present[..]) {
         let present = &present[..length];
@@ -50,7 +50,7 @@ pub(crate) fn relabel(path: &Path, label: &str) -> io::Result<()> {
     let set = |path: &Path| {
         rustix::fs::setxattr(path, LABEL_ATTRIBUTE, label.as_bytes(), XattrFlags::empty())
     };
-    // The path leads to the very file that was opened, also where that is a link.
+    // The `/proc/self/fd` path refers to the opened file itself, even if it is a symlink.
     let below = each_file(&path, |file| {
         Ok(set(Path::new(&format!(
             "/proc/self/fd/{}",
@@ -58,7 +58,7 @@ pub(crate) fn relabel(path: &Path, label: &str) -> io::Result<()> {
         )))?)
     });
     match below.and_then(|()| Ok(set(&path)?)) {
-        // A file system that has one label for all of its files, or that cannot be changed.
+        // The file system has one label for all files, or is read-only.
         Err(error)
             if matches!(
                 Errno::from_io_error(&error),

@@ -30,7 +30,7 @@ pub(super) enum Error {
     Io { path: PathBuf, source: io::Error },
 }
 
-/// The records of one node.
+/// One node's `local-path` volume records.
 pub(super) struct Records(PathBuf);
 
 impl Records {

@@ -1,4 +1,4 @@
-//! Volumes of a pod as directories of this node: `pods/<uid>/volumes/<plugin>/<name>`.
+//! Volume manager: sets up a pod's volumes as directories under `pods/<uid>/volumes/<plugin>/<name>`.
 
 pub(crate) mod atomic;
 pub(crate) mod block;
@@ -31,7 +31,7 @@ use std::time::Duration;
 use trireme_model::quantity::Quantity;
 use trireme_node_lifecycle::EventRecord;
 
-/// Pauses before volumes that could not be removed are tried again; they double. Drivers come back after a while.
+/// Initial delay before retrying volume removal, for example while a driver restarts. It doubles each time.
 const INITIAL_REMOVE_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_REMOVE_BACKOFF: Duration = Duration::from_secs(30);
 
@@ -45,7 +45,7 @@ pub(crate) struct VolumeManager {
     pub dra: Arc<DraManager>,
 }
 
-/// Where the volume is on this node, but for those that a pod has by a claim: see [`claim::found`].
+/// Returns a volume's host path. For PVC volumes, use [`claim::resolved`] instead.
 pub(crate) fn host_path(directory: &PodDirectory, volume: &Volume) -> PathBuf {
     if let Some(source) = &volume.host_path {
         return PathBuf::from(translate_host_path(directory, source).path);
@@ -70,7 +70,7 @@ pub(crate) fn host_path(directory: &PodDirectory, volume: &Volume) -> PathBuf {
     directory.volumes().join(plugin).join(&volume.name)
 }
 
-/// A hostPath with the place that it has on this node.
+/// Returns a hostPath source with its path translated for this node.
 fn translate_host_path(
     directory: &PodDirectory,
     source: &HostPathVolumeSource,
@@ -82,15 +82,15 @@ fn translate_host_path(
     }
 }
 
-/// Whether containers may not write to it, whatever else they say.
+/// Returns true if the volume is read-only regardless of the container's mount settings.
 pub(crate) fn is_read_only(volume: &Volume) -> bool {
     let csi_read_only = volume.csi.as_ref().and_then(|source| source.read_only);
     let nfs_read_only = volume.nfs.as_ref().and_then(|source| source.read_only);
-    // What comes from the API is the node's to write.
+    // Only the node writes to volumes whose content comes from the API.
     payload::is_api_volume(volume) || csi_read_only == Some(true) || nfs_read_only == Some(true)
 }
 
-/// The group that owns the pod's volumes.
+/// Returns the pod's `fsGroup`.
 fn fs_group(pod: &Pod) -> Option<u32> {
     pod.spec
         .as_ref()
@@ -99,13 +99,13 @@ fn fs_group(pod: &Pod) -> Option<u32> {
         .and_then(|group| u32::try_from(group).ok())
 }
 
-/// Sets up every volume of the pod; otherwise one sentence for each that could not be.
+/// Sets up all of the pod's volumes. Returns one error message per failed volume.
 pub(crate) async fn prepare(
     manager: &VolumeManager,
     directory: &PodDirectory,
     sources: &Sources<'_>,
 ) -> Result<(), Vec<String>> {
-    // At once: one may have to wait for others to attach it.
+    // Set them up concurrently, since some may have to wait for attachment.
     let all = volumes(sources.pod).map(|volume| set_up(manager, directory, sources, volume));
     let all = join_all(all).await.into_iter();
     let problems: Vec<String> = all.filter_map(Result::err).collect();
@@ -129,14 +129,14 @@ async fn set_up(
             mounted.map(drop)
         }
         None if claim::is_claim(volume) => claim::prepare(manager, directory, pod, volume).await,
-        // Pulled with the image of the first container that mounts it.
+        // An image volume is pulled together with the image of the first container that mounts it.
         None if volume.image.is_some() => Ok(()),
         None => set_up_local(directory, volume, sources).await,
     };
     done.map_err(|cause| format!("MountVolume.SetUp failed for volume {name:?} : {cause}"))
 }
 
-/// Brings the volumes whose contents come from the API up to date.
+/// Updates the ConfigMap, Secret, downward API and projected volumes.
 pub(crate) async fn refresh(
     directory: &PodDirectory,
     sources: &Sources<'_>,
@@ -212,7 +212,7 @@ async fn set_up_local(
             if memory {
                 mount_tmpfs(&path, limit)?;
             }
-            // Sticky in memory, as a tmpfs is by itself.
+            // Keep the sticky bit that a tmpfs has by default.
             let mut mode = if memory { 0o1777 } else { 0o777 };
             if let Some(group) = group {
                 chown(&path, None, Some(group))?;
@@ -232,7 +232,7 @@ async fn blocking(work: impl FnOnce() -> io::Result<()> + Send + 'static) -> Res
     }
 }
 
-/// A tmpfs at the path, unless there is one.
+/// Mounts a tmpfs at the path, unless it is already a mount point.
 fn mount_tmpfs(path: &Path, limit_bytes: Option<u64>) -> io::Result<()> {
     if is_mount_point(path)? {
         return Ok(());
@@ -258,7 +258,7 @@ fn is_mount_point(path: &Path) -> io::Result<bool> {
     Ok(here.dev() != parent.dev())
 }
 
-/// Checks a hostPath's type, and makes what it asks to be made.
+/// Checks a hostPath's `type`, and creates the path if the type requests that.
 pub(crate) fn check_host_path(source: &HostPathVolumeSource) -> Result<(), String> {
     let path = Path::new(&source.path);
     let kind = source.type_.as_deref().unwrap_or_default();
@@ -273,7 +273,7 @@ pub(crate) fn check_host_path(source: &HostPathVolumeSource) -> Result<(), Strin
     let text = |error: io::Error| format!("{}: {error}", source.path);
     match kind {
         "" => {
-            // Nothing is checked; what is missing is made when it is mounted, as a directory.
+            // No type check. A missing path is created as a directory.
             if missing {
                 std::fs::create_dir_all(path).map_err(text)?;
             }
@@ -319,13 +319,14 @@ pub(crate) fn check_host_path(source: &HostPathVolumeSource) -> Result<(), Strin
     }
 }
 
-/// Whether something is mounted at a path or below. No file system is asked: one whose server is gone never answers.
+/// Returns true if anything is mounted at or below a path. It reads only the mount table, because a file system whose
+/// server is down would block.
 fn is_mounted(path: &Path) -> io::Result<bool> {
     let mut mounts = trireme_container::mount_points()?.into_iter();
     Ok(mounts.any(|mount| mount.path.starts_with(path)))
 }
 
-/// Removes every volume of a pod that has ended and gives up its claims of devices, however long those take who have to do it.
+/// Removes a terminated pod's volumes and releases its ResourceClaims, retrying until the drivers succeed.
 pub(crate) async fn tear_down(
     manager: &VolumeManager,
     pod: Option<&Pod>,
@@ -333,7 +334,7 @@ pub(crate) async fn tear_down(
 ) {
     let (mut last_error, mut backoff) = (String::new(), INITIAL_REMOVE_BACKOFF);
     loop {
-        // Neither kind of driver waits for the other.
+        // Try both DRA and CSI drivers, so that a failure of one does not block the other.
         let unprepared = dra::release(&manager.dra, directory).await;
         let (reason, removed) = match (unprepared, remote::release(manager, directory).await) {
             (Ok(()), Ok(())) => {
@@ -358,8 +359,8 @@ pub(crate) async fn tear_down(
     }
 }
 
-/// Removes every volume of a pod but those that drivers or other machines have. A hostPath is the host's and stays, as
-/// does what a claim has.
+/// Removes a pod's local volumes. Fails while it has CSI or NFS mounts or prepared ResourceClaims. hostPath and PVC
+/// data is kept.
 pub(crate) fn remove(directory: &PodDirectory) -> io::Result<()> {
     if !remote::Entry::all(directory).is_empty() || dra::has_claims(directory) {
         return Err(io::Error::other(
@@ -370,10 +371,10 @@ pub(crate) fn remove(directory: &PodDirectory) -> io::Result<()> {
         remove_tree(&left)?;
     }
     let root = directory.volumes();
-    // Something that is still mounted must not be emptied through the mount.
+    // Unmount first, so that no file is deleted through a mount.
     let mounts = trireme_container::mount_points()?;
     for mount in mounts.iter().rev().filter(|it| it.path.starts_with(&root)) {
-        // Gone with another one already, or found below.
+        // Ignore errors. The mount may be gone already, and the check below finds any that remain.
         let _ = umount2(&mount.path, MntFlags::MNT_DETACH);
     }
     if is_mounted(&root)? {

@@ -1,4 +1,4 @@
-//! Directories of NFS servers, mounted by the program that knows how: `mount.nfs`.
+//! NFS volumes, mounted with the `mount.nfs` helper.
 
 use super::{blocking, is_mounted};
 use nix::mount::{MntFlags, umount2};
@@ -10,16 +10,17 @@ use std::time::Duration;
 use tokio::process::Command;
 
 const HELPER: &str = "mount.nfs";
-/// The kernel waits for minutes where a server says nothing. Until then the pod would show no reason, and could not be deleted.
+/// Mount timeout. The kernel would wait minutes for an unresponsive server, during which the pod would show no cause
+/// and could not be deleted.
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(30);
-/// Whoever takes a server's last mount away waits until the kernel has taken leave of it: for minutes where it is gone. The
-/// mount itself is gone at once.
+/// Unmount timeout. Removing a server's last mount blocks until the kernel has closed its session, which takes minutes
+/// if the server is down. The mount itself disappears immediately.
 const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What a server has to be mounted.
+/// An NFS export to mount.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Export {
-    /// The PersistentVolume's name, or how the pod calls the volume that it describes itself.
+    /// The PersistentVolume's name, or the volume name for an inline volume.
     pub name: String,
     pub server: String,
     pub path: String,
@@ -27,7 +28,7 @@ pub(crate) struct Export {
 }
 
 impl Export {
-    /// As the program wants it: `server:/path`, an IPv6 address in brackets.
+    /// Returns the source argument for `mount.nfs`: `server:/path`, with brackets around an IPv6 address.
     fn source(&self) -> String {
         match self.server.contains(':') && !self.server.starts_with('[') {
             true => format!("[{}]:{}", self.server, self.path),
@@ -35,8 +36,8 @@ impl Export {
         }
     }
 
-    /// The options for one try in the foreground. The node tries again itself, and tells why; with `bg` the program would report
-    /// success before anything is mounted, and the pod write to the node's disk.
+    /// Returns the mount options for a single foreground attempt. The agent does the retrying and reports errors. With
+    /// `bg`, `mount.nfs` would succeed before mounting, and the pod would write to the node's disk.
     fn mount_options(&self) -> String {
         let all = self.options.iter().flat_map(|it| it.split(','));
         let kept = all.filter(|it| *it != "bg" && !it.starts_with("retry="));
@@ -51,7 +52,7 @@ impl Export {
     }
 }
 
-/// Whether the kernel knows NFS, by `/proc/filesystems`.
+/// Returns true if `/proc/filesystems` lists an NFS client.
 fn has_client(file_systems: &str) -> bool {
     let mut names = file_systems
         .lines()
@@ -89,7 +90,7 @@ pub(super) async fn mount(export: &Export, target: &Path) -> Result<(), String> 
     if output.status.success() {
         return Ok(());
     }
-    // The program has the kernel load its client; what is missing after that is not there to be had.
+    // `mount.nfs` makes the kernel load its NFS module, so a client that is still missing is unavailable.
     let file_systems = std::fs::read_to_string("/proc/filesystems").unwrap_or_default();
     let stderr = String::from_utf8_lossy(&output.stderr);
     let stderr = stderr.trim().replace('\n', "; ");
@@ -99,7 +100,7 @@ pub(super) async fn mount(export: &Export, target: &Path) -> Result<(), String> 
     })
 }
 
-/// Also where the server does not answer any more. What the pod's programs wrote was sent when they closed it.
+/// Unmounts lazily, which also works if the server is down. The pod's writes were flushed when it closed its files.
 pub(super) async fn unmount(target: &Path) -> Result<(), String> {
     let (sender, done) = tokio::sync::oneshot::channel();
     let path = target.to_owned();
@@ -109,7 +110,7 @@ pub(super) async fn unmount(target: &Path) -> Result<(), String> {
         }
         Ok(())
     };
-    // Not one of the runtime's, which an agent that ends would wait for.
+    // Use a plain thread, because agent shutdown would wait for one of tokio's blocking threads.
     let thread = std::thread::Builder::new().spawn(move || drop(sender.send(work())));
     thread.map_err(|error| error.to_string())?;
     let unmounted = match tokio::time::timeout(UNMOUNT_TIMEOUT, done).await {

@@ -1,7 +1,7 @@
-//! Giving a volume's files to the group of the pod that mounts it.
+//! Applies a pod's `fsGroup` to the files of a volume.
 //!
-//! Another pod may change them at the same time, as it likes: nothing is reached by a path that a link could lead out of
-//! the volume.
+//! Another pod may modify the volume concurrently, so files are never accessed by a path in which a symlink could lead
+//! out of the volume.
 
 use k8s_openapi::api::core::v1::Pod;
 use rustix::fs::{AtFlags, Dir, FileType, Gid, Mode, OFlags, ResolveFlags};
@@ -13,17 +13,17 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-/// What the group gets: to read and to write, and that what is made in a directory is its own, too.
+/// Mode bits added to directories: group access, and setgid so that new files inherit the group.
 const DIRECTORY_MODE: u32 = 0o2770;
 const FILE_MODE: u32 = 0o660;
-/// Opens a file of any type, without an effect on it.
+/// Flags that open a file of any type without side effects.
 const PATH_FLAGS: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
 
-/// The group that a pod's volumes are for.
+/// A pod's `fsGroup` and its change policy.
 #[derive(Clone, Copy)]
 pub(super) struct FsGroup {
     pub id: u32,
-    /// The pod does not trust what a volume's own directory says of the files in it.
+    /// True for `fsGroupChangePolicy: Always`, which ignores the state of the volume's root.
     always: bool,
 }
 
@@ -44,13 +44,13 @@ impl FsGroup {
     }
 }
 
-/// Whether the volume's own directory is as [`set_volume_group`] leaves it.
+/// Returns true if the volume's root already has the group and mode that [`set_volume_group`] sets.
 fn root_matches(volume: &Path, group: u32) -> io::Result<bool> {
     let metadata = std::fs::metadata(volume)?;
     Ok(metadata.gid() == group && metadata.mode() & DIRECTORY_MODE == DIRECTORY_MODE)
 }
 
-/// Gives all that is in a volume to the group.
+/// Sets the group and group permissions on everything in a volume.
 fn set_volume_group(volume: &Path, group: u32) -> io::Result<()> {
     let group = Gid::from_raw(group);
     let top = rustix::fs::open(volume, PATH_FLAGS, Mode::empty())?;
@@ -58,7 +58,7 @@ fn set_volume_group(volume: &Path, group: u32) -> io::Result<()> {
     each_file(volume, |file| set_group(file, group))
 }
 
-/// Visits all that is below a volume's own directory. Links are visited and not followed.
+/// Visits everything below a volume's root. Symlinks are visited but not followed.
 pub(super) fn each_file(
     volume: &Path,
     visit: impl Fn(&OwnedFd) -> io::Result<()>,
@@ -96,7 +96,7 @@ pub(super) fn each_file(
     Ok(())
 }
 
-/// Nothing where the file is gone, or another one has its place.
+/// Returns `None` if the file was removed or replaced during the walk.
 fn unless_replaced(opened: rustix::io::Result<OwnedFd>) -> io::Result<Option<OwnedFd>> {
     match opened {
         Ok(file) => Ok(Some(file)),
@@ -111,11 +111,11 @@ fn set_group(file: &OwnedFd, group: Gid) -> io::Result<()> {
     let kind = FileType::from_raw_mode(mode);
     let more = match kind {
         FileType::Directory => DIRECTORY_MODE,
-        // It has no mode of its own.
+        // Symlinks have no mode.
         FileType::Symlink => return Ok(()),
         _ => FILE_MODE,
     };
-    // The one way to set the mode of a file that was not opened to be read; it leads to this very file.
+    // An `O_PATH` descriptor can be chmodded only through its `/proc/self/fd` path, which refers to the same file.
     let path = format!("/proc/self/fd/{}", file.as_raw_fd());
     let mode = std::fs::Permissions::from_mode(mode & 0o7777 | more);
     std::fs::set_permissions(path, mode)

@@ -1,4 +1,4 @@
-//! Contents of volumes that come from the API: configMap, secret, downwardAPI, projected.
+//! Builds the files of configMap, secret, downwardAPI and projected volumes.
 
 use crate::context::downward_api::{self, DownwardValues};
 use crate::context::object_cache::{self, ObjectCache, Reference, ReferenceKind};
@@ -8,13 +8,12 @@ use k8s_openapi::api::core::v1::{
     Container, DownwardAPIVolumeFile, KeyToPath, Pod, Volume, VolumeProjection,
 };
 
-/// The mode of files when nothing is said.
+/// The file mode if `defaultMode` is not set.
 const DEFAULT_MODE: u32 = 0o644;
-/// Together the files of a volume may have this many bytes: what an API object can hold, times the
-/// most sources one projection sensibly has.
+/// Limit on a volume's total size: the size of an API object times a generous number of projection sources.
 const PAYLOAD_MAX_BYTES: usize = 16 * 1024 * 1024;
 
-/// What contents are made from.
+/// The sources of volume content.
 pub(crate) struct Sources<'a> {
     pub pod: &'a Pod,
     pub references: &'a ObjectCache,
@@ -27,7 +26,7 @@ fn mode(own: Option<i32>, default: u32) -> u32 {
         .unwrap_or(default)
 }
 
-/// Whether the volume's content comes from the API, so that it may change while the pod runs.
+/// Returns true if the volume's content comes from the API server and can change while the pod runs.
 pub(crate) fn is_api_volume(volume: &Volume) -> bool {
     volume.config_map.is_some()
         || volume.secret.is_some()
@@ -35,7 +34,7 @@ pub(crate) fn is_api_volume(volume: &Volume) -> bool {
         || volume.projected.is_some()
 }
 
-/// Whether the content must not be written to a disk.
+/// Returns true if the content must not be written to disk.
 pub(crate) fn is_secret(volume: &Volume) -> bool {
     let projected = volume
         .projected
@@ -47,7 +46,7 @@ pub(crate) fn is_secret(volume: &Volume) -> bool {
             .any(|source| source.secret.is_some() || source.service_account_token.is_some())
 }
 
-/// The volume's files.
+/// Returns the volume's files.
 pub(crate) async fn payload(volume: &Volume, sources: &Sources<'_>) -> Result<Payload, String> {
     let mut payload = Payload::new();
     if let Some(source) = &volume.config_map {
@@ -117,7 +116,7 @@ async fn project(
     if let Some(source) = &projection.service_account_token {
         let path = check_path(&source.path)?;
         let token = sources.tokens.get(sources.pod, volume, source).await?;
-        // Where it is known who is to read it, nobody else does.
+        // If the reading user or group is known, restrict the token to it.
         let owner = sole_user(sources.pod);
         let is_restricted = owner.or(super::fs_group(sources.pod)).is_some();
         let file = File {
@@ -131,7 +130,7 @@ async fn project(
     Err("this node does not support the projection type".to_owned())
 }
 
-/// The user that the pod names for all of its containers.
+/// Returns `runAsUser` if it is the same for all of the pod's containers.
 fn sole_user(pod: &Pod) -> Option<u32> {
     let spec = pod.spec.as_ref()?;
     let of_pod = spec.security_context.as_ref().and_then(|it| it.run_as_user);
@@ -152,7 +151,7 @@ fn sole_user(pod: &Pod) -> Option<u32> {
         .filter(|_| users.all(|user| user == Some(first)))
 }
 
-/// Keys of a ConfigMap or Secret as files.
+/// A ConfigMap or Secret whose keys are projected as files.
 struct Keys<'a> {
     kind: ReferenceKind,
     name: &'a str,

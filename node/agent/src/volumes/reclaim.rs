@@ -1,8 +1,8 @@
-//! Removing the directories of volumes that are to go.
+//! Reclaims `local-path` volumes: removes their directories when the PersistentVolumes are deleted.
 //!
-//! A volume with a directory of this node carries a finalizer that nobody else takes out. It goes after the directory, so
-//! that a node that was away, or died in between, finds all that is left to do when it lists its volumes again.
-//! A directory that no volume in the API refers to is never removed: it may belong to an earlier cluster.
+//! Each such volume has a finalizer that only its node removes, after the directory. A node that was offline or crashed
+//! in between therefore finds the remaining work when it lists its volumes again. A directory that no volume in the API
+//! refers to is never removed, because it may belong to an earlier cluster.
 
 use super::claim;
 use super::local_path::Records;
@@ -19,10 +19,10 @@ use trireme_client::{Change, Informer, InformerOptions, PatchType};
 use trireme_model::volumes::{LOCAL_PATH, NODE_LABEL, VOLUME_PROTECTION};
 use trireme_model::{kinds, meta};
 
-/// Pause before a directory is looked at again that could not be removed, or that a pod still has.
+/// Delay before retrying a directory that could not be removed or is still mounted by a pod.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Whether it is this node's turn: nobody uses the volume any more, and the directory was not removed yet.
+/// Returns true if the volume is being deleted, is not in use, and still has this node's finalizer.
 fn is_due(volume: &Value) -> bool {
     let finalizers = meta::finalizers(volume);
     let has_finalizer = |name: &str| finalizers.iter().any(|finalizer| finalizer == name);
@@ -31,14 +31,14 @@ fn is_due(volume: &Value) -> bool {
         && !has_finalizer(VOLUME_PROTECTION)
 }
 
-/// The directory to remove; none where the volume's data are to be kept.
+/// Returns the directory to remove, or `None` if the reclaim policy retains the data.
 fn directory(volume: &Value) -> Result<Option<PathBuf>, String> {
     if volume["spec"]["persistentVolumeReclaimPolicy"] != "Delete" {
         return Ok(None);
     }
     let path = PathBuf::from(volume["spec"]["local"]["path"].as_str().unwrap_or_default());
     let last = path.file_name().and_then(|name| name.to_str());
-    // Directories are called by their volumes. Whatever else somebody wrote there is not ours to remove.
+    // A volume's directory is named after it. Never remove any other path that the spec may contain.
     let rest = last.and_then(|last| last.strip_prefix(meta::name(volume)));
     let own = rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('_'));
     match own && path.is_absolute() && !meta::name(volume).is_empty() {
@@ -47,7 +47,7 @@ fn directory(volume: &Value) -> Result<Option<PathBuf>, String> {
     }
 }
 
-/// Whether a pod that this node has not done with mounts the directory.
+/// Returns true if a pod that still has state on this node mounts the directory.
 fn is_mounted(data: &Path, path: &Path) -> io::Result<bool> {
     let mut pods = checkpoint::pod_uids(data)?.into_iter();
     Ok(pods.any(|uid| {
@@ -63,7 +63,7 @@ fn remove(data: &Path, path: &Path) -> io::Result<()> {
     trireme_container::remove_tree(path)
 }
 
-/// Removes the directory, then lets the volume go.
+/// Removes the volume's directory and then its finalizer.
 async fn reclaim(context: &NodeContext, volume: &Value) -> Result<(), String> {
     if let Some(path) = directory(volume)? {
         let data = context.config.data.clone();
@@ -86,13 +86,13 @@ async fn reclaim(context: &NodeContext, volume: &Value) -> Result<(), String> {
         .await
     {
         Ok(_) => Ok(()),
-        // Gone is what was wanted; another version comes by the watch.
+        // The volume is already deleted, or the watch delivers a newer version.
         Err(error) if error.is_not_found() || error.is_conflict() => Ok(()),
         Err(error) => Err(error.to_string()),
     }
 }
 
-/// Follows the volumes that are directories of this node, until `shutdown`.
+/// Watches this node's `local-path` volumes and reclaims deleted ones, until `shutdown`.
 pub(crate) async fn run(context: Arc<NodeContext>, shutdown: CancellationToken) {
     let options = InformerOptions {
         label_selector: format!("{NODE_LABEL}={}", context.config.name),
@@ -102,7 +102,7 @@ pub(crate) async fn run(context: Arc<NodeContext>, shutdown: CancellationToken) 
     let (_informer, mut changes) = Informer::start(client, kinds::PERSISTENT_VOLUME, options);
     let mut due: BTreeMap<String, Value> = BTreeMap::new();
     let records = Records::of(&context.config.data);
-    // The names in the first list, until they are on disk.
+    // The volume names in the initial list, kept until they are recorded on disk.
     let mut first_list = Some(BTreeSet::new());
     let mut listed = false;
     loop {
@@ -207,7 +207,7 @@ mod tests {
         assert!(remove(data, &path).is_err());
         assert!(path.join("below").exists());
         super::super::remove(&pod).unwrap();
-        // The pod's end leaves the data alone.
+        // Removing the pod keeps the data.
         assert!(path.join("below").exists());
         remove(data, &path).unwrap();
         assert!(!path.exists());

@@ -1,7 +1,7 @@
-//! Volumes that storage drivers or other machines have.
+//! Mount records for CSI and NFS volumes.
 //!
-//! Each is written down with its pod before anything is done for it, and struck out when nothing of it is left here:
-//! whoever dies in between, the next agent goes on from there.
+//! A record is written to the pod directory before any mount step, and removed once the volume is fully unmounted.
+//! After a crash, the next agent resumes from it.
 
 use super::block;
 use super::csi::{self, MountRequest};
@@ -24,7 +24,7 @@ pub(crate) enum Remote {
 }
 
 impl Remote {
-    /// What the pod describes itself.
+    /// Returns the source of an inline NFS or CSI volume.
     pub fn of_pod(pod: &Pod, volume: &Volume) -> Option<Remote> {
         if let Some(source) = &volume.nfs {
             let export = Export {
@@ -40,7 +40,7 @@ impl Remote {
         CsiVolume::inline(pod, volume).map(Remote::Driver)
     }
 
-    /// What a claim leads to.
+    /// Returns the source of an NFS or CSI PersistentVolume.
     pub fn of_claim(volume: &PersistentVolume, read_only: bool) -> Option<Remote> {
         let spec = volume.spec.as_ref()?;
         if let Some(source) = &spec.nfs {
@@ -55,7 +55,7 @@ impl Remote {
         CsiVolume::persistent(volume, read_only).map(Remote::Driver)
     }
 
-    /// Where it is mounted for the pod, or its device is.
+    /// Returns the path of the pod's mount or block device.
     pub fn target_path(&self, pod: &PodDirectory) -> PathBuf {
         match self {
             Remote::Driver(volume) if volume.block => block::publish_path(pod, &volume.name),
@@ -74,12 +74,12 @@ pub(super) fn nfs_mount_path(pod: &PodDirectory, name: &str) -> PathBuf {
     pod.volumes().join("kubernetes.io~nfs").join(name)
 }
 
-/// How far it has come.
+/// The progress of a mount.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Step {
-    /// Nothing is here yet.
+    /// Nothing has been staged or mounted yet.
     Wanted,
-    /// Something may be here.
+    /// The volume may be partly staged or mounted.
     Begun,
     Mounted,
 }
@@ -88,11 +88,11 @@ pub(crate) enum Step {
 pub(crate) struct Record {
     pub remote: Remote,
     pub step: Step,
-    /// The machine's start in which it came that far: no mount outlives that.
+    /// The boot ID at the time of the step. Mounts do not survive a reboot.
     pub boot: String,
-    /// An attacher brings it to the node, and must not take it away before the node is done with it.
+    /// True if the volume needs attaching. It must not be detached until the node has unmounted it.
     pub attached: bool,
-    /// The driver wants to be asked for it again and again.
+    /// True if the driver sets `requiresRepublish`.
     pub renewed: bool,
 }
 
@@ -102,7 +102,7 @@ impl Record {
     }
 }
 
-/// A record, and where it is.
+/// A mount record and its file.
 #[derive(Clone, Debug)]
 pub(crate) struct Entry {
     pub record: Record,
@@ -116,7 +116,7 @@ impl Entry {
         Some(Entry { record, file })
     }
 
-    /// Every one of the pod, by the pod's names for the volumes.
+    /// Returns all of a pod's mount records, with their volume names.
     pub fn all(pod: &PodDirectory) -> Vec<(String, Entry)> {
         let files = std::fs::read_dir(pod.mounts()).into_iter().flatten();
         let names = files.flatten().filter_map(|file| {
@@ -143,12 +143,12 @@ impl Entry {
         }
     }
 
-    /// Whether nobody has taken the volume from the pod since this was read.
+    /// Returns true if the record has not been removed since it was read.
     pub fn exists(&self) -> bool {
         self.file.exists()
     }
 
-    /// What other pods of the node have of the same volume.
+    /// Returns other pods' records for the same CSI volume.
     pub fn others(&self, node: &Path) -> Vec<Record> {
         let Remote::Driver(own) = &self.record.remote else {
             return Vec::new();
@@ -173,7 +173,7 @@ fn all_entries(node: &Path) -> Vec<Entry> {
     entries.map(|(_, entry)| entry).collect()
 }
 
-/// What the node's status says that it uses, so that nobody takes it away.
+/// Returns the volumes for the node's `volumesInUse`, which prevents them from being detached.
 pub(crate) fn in_use(node: &Path) -> BTreeSet<String> {
     let entries = all_entries(node).into_iter();
     entries
@@ -185,7 +185,7 @@ pub(crate) fn in_use(node: &Path) -> BTreeSet<String> {
         .collect()
 }
 
-/// Mounts one for a pod, and answers where. Repeating it changes nothing.
+/// Mounts a volume for a pod and returns its path. Idempotent.
 pub(super) async fn mount(
     manager: &VolumeManager,
     directory: &PodDirectory,
@@ -222,7 +222,7 @@ pub(super) async fn mount(
         },
         file: directory.mounts().join(format!("{volume}.json")),
     };
-    // What was mounted before the machine's last start is not, but its driver may have more to take away.
+    // A mount from before a reboot is gone, but the driver may still have state to clean up.
     entry.set_step(old.map_or(Step::Wanted, |old| old.step.min(Step::Begun)))?;
     if attached {
         manager.context.node_changed.notify_one();
@@ -247,7 +247,7 @@ pub(super) async fn mount(
     Ok(target)
 }
 
-/// Gives back all that a pod has; one that cannot be given back does not hold up the others.
+/// Unmounts all of a pod's CSI and NFS volumes. A failure of one does not block the others.
 pub(super) async fn release(
     manager: &VolumeManager,
     directory: &PodDirectory,

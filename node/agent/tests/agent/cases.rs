@@ -1,4 +1,4 @@
-//! What a node promises, seen from the API.
+//! Pod lifecycle tests of the agent, observed through the API.
 
 use crate::fixture::{Fixture, condition, container};
 use crate::mock_api::TIMEOUT;
@@ -56,7 +56,7 @@ async fn pod_runs_and_is_deleted() {
             .starts_with("trireme://")
     );
     assert_eq!(fixture.log_with("web", "app", "\n").await, "hello\n");
-    // Events are written beside the status, so they may come a moment later.
+    // Events are written independently of the status and may arrive slightly later.
     let recorded = async {
         for reason in ["Pulled", "Created", "Started"] {
             let about = |e: &Value| e["reason"] == reason && e["involvedObject"]["name"] == "web";
@@ -169,7 +169,7 @@ async fn late_and_updated_configuration_is_applied() {
             "volumes": [{"name": "cfg", "configMap": {"name": "files"}}]
         }),
     );
-    // Containers wait for volumes; the user is told why.
+    // Containers wait for their volumes, and an event reports the cause.
     let mounts = |event: &Value| event["reason"] == "FailedMount";
     let recorded = async {
         while !fixture.api.list(kinds::EVENT).iter().any(mounts) {
@@ -300,7 +300,7 @@ async fn replaced_pod_does_not_restart_after_power_loss() {
     fixture.running("replaced").await;
     let uid = meta::uid(&fixture.running("kept").await).to_owned();
     fixture.lose_power();
-    // What was written last is often empty after that.
+    // Recently written files are often empty after a power failure.
     let containers = fixture.data().join("runtime/containers");
     let records = std::fs::read_dir(containers).unwrap().flatten();
     for record in records.filter(|entry| entry.file_name().to_string_lossy().contains(&uid)) {
@@ -390,7 +390,7 @@ async fn agent_restart_does_not_affect_pods() {
     let at = Instant::now();
     tokio::time::sleep(Duration::from_millis(500)).await;
     fixture.start();
-    // The node is registered anew once its agent is there; then the log goes on.
+    // Once the new agent is serving, the log must continue without a gap.
     let lines = async {
         loop {
             if tokio::net::TcpStream::connect((crate::fixture::NODE_IP, 10250))
@@ -452,7 +452,7 @@ async fn restarted_agent_catches_up() {
         })
         .await;
     assert_eq!(container(&pod, "app")["state"]["terminated"]["exitCode"], 7);
-    // `finish` proves that nothing is left of the pod whose object went.
+    // `finish` verifies that nothing is left of the deleted pod.
     fixture.finish().await;
 }
 
@@ -475,7 +475,7 @@ async fn network_policies_survive_agent_restart() {
     fixture.log_with("caller", "app", "no\n").await;
     fixture.kill();
     fixture.start();
-    // It starts when the new agent's own rules are there.
+    // This pod starts only after the new agent has applied its own rules.
     fixture.pod("later", one(shell("app", "exec sleep 1000")));
     fixture.running("later").await;
     let log = fixture.logs("caller", "app", "").await;

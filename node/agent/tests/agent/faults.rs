@@ -1,4 +1,4 @@
-//! Agents that are killed, nodes that run short, containers without manners.
+//! Fault tests: agent crashes, node pressure and misbehaving containers.
 
 use crate::cases::shell;
 use crate::fixture::{Fixture, POD_PIDS_LIMIT, condition, container};
@@ -15,8 +15,8 @@ cases![
     image_change_delays_unready_status,
 ];
 
-/// Kills the agent and starts another whenever it has noted something new of the pod, which it does before each step, until
-/// `done`. Answers how often.
+/// Kills and restarts the agent whenever the pod's checkpoint changes, which happens before each step, until `done`.
+/// Returns the number of kills.
 async fn kill_at_each_step(
     fixture: &mut Fixture,
     pod: &Value,
@@ -30,7 +30,7 @@ async fn kill_at_each_step(
     let mut seen = BTreeSet::new();
     while !done(fixture.api.get(kinds::POD, "default", meta::name(pod))) {
         let mut state = std::fs::read(&file).unwrap_or_default();
-        // Times and counts are no steps.
+        // Ignore digits, so that timestamps and counters do not count as steps.
         state.retain(u8::is_ascii_alphabetic);
         if !state.is_empty() && seen.insert(state) {
             fixture.kill();
@@ -89,7 +89,7 @@ async fn node_pressure_evicts_pods() {
         ("pid", "pids", "PIDPressure"),
     ] {
         fixture.kill();
-        // No machine has all of it free.
+        // A threshold of 100% is met on every machine.
         let threshold = format!("nodefs.available<1,{signal}.available<100%");
         std::fs::write(fixture.directory.path().join("eviction"), threshold).unwrap();
         fixture.pod(signal, pod(0));

@@ -1,5 +1,5 @@
-//! A node of its own: namespaces, directory, certificates, a stand-in API, and the agent as a
-//! process that can be killed.
+//! Test fixture: an isolated node with its own namespaces, data directory, certificates and mock API server. The agent
+//! runs as a separate process, so that tests can kill it.
 
 use crate::mock_api::{Api, TIMEOUT};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, SanType};
@@ -18,7 +18,7 @@ use trireme_node::{AgentConfig, BuiltinImage};
 pub const NODE_IP: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 1);
 pub const NODE: &str = "node-1";
 
-/// Processes of a pod.
+/// PID limit per pod.
 pub const POD_PIDS_LIMIT: u64 = 64;
 
 pub struct Fixture {
@@ -44,7 +44,7 @@ fn issue(issuer: &CertifiedIssuer<'_, KeyPair>, name: &str, group: &str) -> (Str
     (certificate.pem(), key.serialize_pem())
 }
 
-/// A tar archive with busybox under the names that the cases use.
+/// Builds an image layer with busybox and the applet links that the tests use.
 fn layer() -> Vec<u8> {
     let busybox = std::fs::read("/bin/busybox").expect("the tests require busybox-static");
     let mut archive = Vec::new();
@@ -90,7 +90,7 @@ fn layer() -> Vec<u8> {
     archive
 }
 
-/// The agent, in a process of its own.
+/// Entry point of the agent process.
 pub fn agent(directory: &Path) {
     let read = |name: &str| std::fs::read_to_string(directory.join(name)).unwrap();
     let identity = Credential {
@@ -191,7 +191,7 @@ impl Fixture {
             .append(true)
             .open(self.directory.path().join("agent.log"))
             .unwrap();
-        // A case's own programs first.
+        // Binaries that the test provides take precedence.
         let bin_dir = self.directory.path().join("bin").display().to_string();
         let system_path = std::env::var("PATH").unwrap_or_default();
         let child = Command::new(std::env::current_exe().unwrap())
@@ -206,7 +206,7 @@ impl Fixture {
         self.agent = Some(child);
     }
 
-    /// Kill -9.
+    /// Kills the agent with SIGKILL.
     pub fn kill(&mut self) {
         if let Some(mut child) = self.agent.take() {
             child.kill().unwrap();
@@ -214,7 +214,7 @@ impl Fixture {
         }
     }
 
-    /// The agent and all that runs in containers, at once.
+    /// Simulates a power failure by killing the agent and all containers.
     pub fn lose_power(&mut self) {
         self.kill();
         let cgroup = std::fs::read_to_string(self.directory.path().join("cgroup")).unwrap();
@@ -256,7 +256,7 @@ impl Fixture {
         .await
     }
 
-    /// Waits for an event about a pod that has these words.
+    /// Waits for an event about a pod with this reason and message substring.
     pub async fn wait_for_event(&self, name: &str, reason: &str, text: &str) {
         let is_match = |event: &Value| {
             let message = event["message"].as_str().unwrap_or_default();
@@ -291,7 +291,7 @@ impl Fixture {
         self.client.get(NODE_IP, &path).await
     }
 
-    /// The log once it says all this: a container runs before its first line is written.
+    /// Waits until the log contains `wanted` and returns it. A container is running before it writes its first line.
     pub async fn log_with(&self, name: &str, container: &str, wanted: &str) -> String {
         let written = async {
             loop {
@@ -310,7 +310,7 @@ impl Fixture {
         self.directory.path().join("data")
     }
 
-    /// Ends everything and proves that nothing is left of it.
+    /// Deletes all pods, stops the agent and verifies that nothing is left.
     pub async fn finish(mut self) {
         for pod in self.api.list(kinds::POD) {
             self.delete(trireme_model::meta::name(&pod)).await;
@@ -351,7 +351,7 @@ impl Fixture {
 }
 
 impl Fixture {
-    /// Takes away what a failed case left; after a good one there is nothing.
+    /// Cleans up after a failed test. A passing test leaves nothing.
     fn clear(&self) {
         let Ok(cgroup) = std::fs::read_to_string(self.directory.path().join("cgroup")) else {
             return;
@@ -401,7 +401,7 @@ pub fn container<'a>(pod: &'a Value, name: &str) -> &'a Value {
         .unwrap_or(&Value::Null)
 }
 
-/// An HTTPS client of twenty lines.
+/// A minimal HTTPS client.
 pub mod reqwestless {
     use super::*;
     use bytes::Bytes;

@@ -1,7 +1,7 @@
-//! A whole agent with real containers, as root, against a stand-in for the API.
+//! Integration tests of the whole agent with real containers, run as root against a mock API server.
 //!
-//! The test binary is also the shim and the agent, and runs in namespaces of its own, so that it
-//! leaves nothing on the machine.
+//! The test binary also acts as the shim and the agent. It runs in its own namespaces, so that it leaves nothing on the
+//! host.
 
 mod mock_api;
 #[macro_use]
@@ -15,10 +15,10 @@ mod storage;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-/// Anything slower hangs.
+/// A test that takes longer than this is considered hung.
 const CASE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A network and mounts of our own: the agent claims addresses, rules and port 53.
+/// Enters private network and mount namespaces, because the agent claims addresses, packet rules and port 53.
 fn enter_namespaces() {
     use nix::mount::{MsFlags, mount};
     use nix::sched::{CloneFlags, unshare};

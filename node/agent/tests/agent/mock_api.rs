@@ -1,5 +1,5 @@
-//! A small stand-in for the API: objects in memory, the wire of `trireme.v1`. It knows nothing of
-//! defaults or rights; what it is for is to let a whole agent run in a test.
+//! A minimal in-memory mock of the `trireme.v1` API, for running a whole agent in a test. It does no defaulting or
+//! authorization.
 
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
@@ -17,7 +17,7 @@ use trireme_model::{meta, patch};
 use trireme_proto::v1::resources_server::{Resources, ResourcesServer};
 use trireme_proto::v1::*;
 
-/// What is waited for has come by then, on a busy machine too.
+/// Timeout for every wait, long enough for a loaded machine.
 pub const TIMEOUT: Duration = Duration::from_secs(30);
 
 type Key = (String, String, String);
@@ -25,12 +25,12 @@ type Key = (String, String, String);
 #[derive(Default)]
 struct State {
     objects: BTreeMap<Key, Value>,
-    /// Every change: its kind of event, the resource, the object.
+    /// Every change, as event type, resource and object.
     history: Vec<(watch_event::Type, String, Value)>,
     deleted: bool,
 }
 
-/// The stand-in; clones share one state.
+/// The mock API server. Clones share their state.
 #[derive(Clone)]
 pub struct Api {
     state: Arc<Mutex<State>>,
@@ -120,7 +120,7 @@ impl Api {
         object
     }
 
-    /// Makes something else of an object, with nobody's change in between. Answers it, or none where there is none.
+    /// Atomically updates an object. Returns the result, or `None` if the object does not exist.
     pub fn change<E>(
         &self,
         kind: &Kind,
@@ -165,7 +165,7 @@ impl Api {
         all.map(|(_, object)| object.clone()).collect()
     }
 
-    /// As `kubectl delete` does.
+    /// Deletes an object with a grace period, like `kubectl delete`.
     pub fn delete(&self, kind: &Kind, namespace: &str, name: &str, grace: u64) {
         let mut state = self.state.lock().unwrap();
         let key = (

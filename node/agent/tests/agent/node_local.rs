@@ -1,4 +1,4 @@
-//! What a node decides by itself: pods from files, more or less for those that run, and whose users they are.
+//! Tests of node-local features: static pods, in-place resize and user namespaces.
 
 use crate::fixture::{Fixture, condition, container};
 use serde_json::{Value, json};
@@ -30,7 +30,7 @@ async fn static_pods_follow_manifests() {
     assert_eq!(fixture.log_with(name, "app", "\n").await, "one\n");
     assert_eq!(first["metadata"]["ownerReferences"][0]["name"], "node-1");
 
-    // Its mirror is nothing that keeps it, and neither is the agent.
+    // A static pod survives both the deletion of its mirror pod and an agent restart.
     fixture.api.delete(kinds::POD, "default", name, 1);
     let is_new =
         |pod: &Value| meta::uid(pod) != meta::uid(&first) && condition(pod, "Ready") == "True";

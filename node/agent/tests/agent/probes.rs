@@ -1,4 +1,5 @@
-//! Probes and hooks of every kind. The pods are in the node's network, where the case itself answers for them.
+//! Tests of every kind of probe and lifecycle hook. The pods use the host network, where the test serves their probe
+//! endpoints.
 
 use crate::cases::shell;
 use crate::fixture::{Fixture, NODE_IP, container};

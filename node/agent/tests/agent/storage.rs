@@ -1,4 +1,4 @@
-//! Volumes that others have: a driver in this process, whose mounts the agent sees, and a stand-in for `mount.nfs`.
+//! CSI and NFS volume tests, with an in-process CSI driver whose mounts the agent can see and a fake `mount.nfs`.
 
 use crate::fixture::{Fixture, NODE};
 use crate::mock_api::TIMEOUT;
@@ -22,7 +22,7 @@ cases![
 
 const DRIVER: &str = "folders.example";
 
-/// A node with a driver.
+/// A node with a CSI driver.
 struct CsiFixture {
     fixture: Fixture,
     home: PathBuf,
@@ -54,7 +54,7 @@ impl CsiFixture {
         }
     }
 
-    /// A claim with its volume, which the driver calls the same.
+    /// Creates a bound PVC and its PersistentVolume, whose volume handle is also `name`.
     fn claim(&self, name: &str) {
         let api = &self.fixture.api;
         let claim = api.put(
@@ -71,7 +71,7 @@ impl CsiFixture {
         );
     }
 
-    /// A pod that writes its name into a volume and stays.
+    /// Creates a pod that writes its name into a volume and keeps running.
     fn pod(&self, name: &str, volume: &Value) {
         let mut volume = volume.clone();
         volume["name"] = "data".into();
@@ -91,7 +91,7 @@ impl CsiFixture {
         std::fs::remove_file(self.home.join("orders").join(call)).unwrap();
     }
 
-    /// The calls of one kind, without what was said of the volume.
+    /// Returns the recorded arguments of each call of one CSI method.
     fn calls(&self, call: &str) -> Vec<String> {
         let calls = std::fs::read_to_string(self.home.join("calls")).unwrap_or_default();
         let of_kind = |line: &str| Some(line.strip_prefix(call)?.strip_prefix(' ')?.to_owned());
@@ -178,7 +178,7 @@ async fn drivers_mount_volumes_for_pods() {
         1,
         "an inline volume must be deleted with its pod"
     );
-    // A driver that leaves is not counted on.
+    // A driver that exits is deregistered.
     csi.driver.abort();
     let gone = |node: Option<&Value>| node.is_some_and(|it| it["spec"]["drivers"] == json!([]));
     let kind = kinds::CSI_NODE;
@@ -203,7 +203,7 @@ async fn driver_failure_is_reported_and_retried() {
     csi.inject_fault("NodeUnpublishVolume", "somebody is in it");
     csi.fixture.api.delete(kinds::POD, "default", "web", 1);
     wait_for_event(&csi.fixture, "FailedUnmount", "somebody is in it").await;
-    // The pod is there as long as its volume is.
+    // The pod is not deleted until its volume is unmounted.
     assert!(csi.fixture.api.get(kinds::POD, "default", "web").is_some());
     csi.clear_fault("NodeUnpublishVolume");
     csi.fixture.delete("web").await;
@@ -348,7 +348,7 @@ async fn pods_get_raw_block_volumes() {
     })
     .await;
 
-    // A disk of this machine, which another pod may read: the same one, where the driver shows it.
+    // Use the device that the driver published as a local block volume, which a second pod reads.
     let api = &csi.fixture.api;
     let raw = api.get(kinds::POD, "default", "raw").expect("get the pod");
     let uid = trireme_model::meta::uid(&raw);
@@ -395,7 +395,7 @@ async fn nfs_volumes_use_mount_helper() {
             "command": ["sh", "-c", "cat /data/words; (echo x > /data/x) 2> /dev/null || echo refused; exec sleep 1000"],
             "volumeMounts": [{"name": "data", "mountPath": "/data"}]}]}),
     );
-    // Whether the program, the kernel's client or the server is missing here.
+    // The mount fails, whether the helper, the kernel's NFS client or the server is what is missing.
     wait_for_event(&fixture, "FailedMount", "files.invalid:/srv").await;
     let programs = fixture.directory.path().join("bin");
     std::fs::create_dir(&programs).unwrap();

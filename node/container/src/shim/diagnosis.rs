@@ -1,6 +1,5 @@
-//! Why libcontainer failed. Its errors name the step ("failed syscall") and
-//! keep the cause for its log, often in a process of its own; so its error
-//! lines are collected, across forks, in a pipe.
+//! Captures the cause of libcontainer failures. Its errors name only the failed step ("failed syscall") and log the
+//! cause, often from a forked child. Its error logs are therefore collected in a pipe that survives forks.
 
 use std::fmt::Write;
 use std::io::Read;
@@ -10,11 +9,10 @@ use tracing::field::{Field, Visit};
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Level, Metadata, Subscriber};
 
-/// One line of libcontainer's, cut so that a pipe (64 KiB) holds all of a
-/// start's.
+/// Maximum length of a captured line, so that all lines of one start fit in the 64 KiB pipe buffer.
 const LINE_MAX_BYTES: usize = 2048;
 
-/// Collects error lines until `words` is called.
+/// Collects libcontainer's error logs until `first_error` is called.
 pub(crate) struct Diagnosis {
     reader: std::io::PipeReader,
 }
@@ -24,19 +22,18 @@ struct ErrorPipe {
 }
 
 impl Diagnosis {
-    /// Installs itself as the process's subscriber; once per process.
+    /// Installs the global tracing subscriber. Call at most once per process.
     pub fn install() -> std::io::Result<Self> {
         let (reader, writer) = std::io::pipe()?;
         let writer = OwnedFd::from(writer);
-        // Full is full: no line is worth blocking a start for.
+        // Drop lines when the pipe is full instead of blocking the container start.
         crate::terminal::set_nonblocking(writer.as_raw_fd())?;
         crate::terminal::set_nonblocking(reader.as_raw_fd())?;
         let _ = tracing::subscriber::set_global_default(ErrorPipe { writer });
         Ok(Diagnosis { reader })
     }
 
-    /// The first error line: the innermost step reports first, and those above
-    /// repeat it.
+    /// Returns the first error line. The innermost step logs first, and its callers only repeat the error.
     pub fn first_error(&mut self) -> Option<String> {
         let mut bytes = Vec::new();
         let mut buffer = [0u8; 4096];
@@ -69,7 +66,7 @@ impl Subscriber for ErrorPipe {
         event.record(&mut line);
         let mut text = line.text();
         text.push('\n');
-        // SAFETY: the text is valid for its length.
+        // SAFETY: `text` is valid for reads of its length.
         unsafe { libc::write(self.writer.as_raw_fd(), text.as_ptr().cast(), text.len()) };
     }
 
@@ -123,7 +120,7 @@ impl Visit for Line {
     }
 }
 
-/// System errors in words instead of `Nix(ENOENT)`.
+/// Converts a debug-formatted errno such as `Nix(ENOENT)` to its description.
 fn describe_errno(debug: &str) -> String {
     for (name, description) in [
         ("ENOENT", "no such file or directory"),

@@ -1,5 +1,4 @@
-//! The helper that starts a further process in a container, reports it, and
-//! waits for it.
+//! Exec helper: starts an additional process in a container, reports its PID, and waits for it to exit.
 
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::Path;
@@ -60,7 +59,7 @@ fn start_process(
     env.extend(exec.env.iter().cloned());
     let user = exec.user.as_ref().unwrap_or(&spec.user);
     let process = bundle::process(&spec, &exec.args, &env, user, exec.tty)?;
-    // The process has it from this one.
+    // The new process inherits its OOM score from this one.
     start::allowed_oom_score(spec.oom_score_adj);
     start::chown_pipes(&spec, user, &descriptors);
     let started = start_in_container(directory, &spec, &exec, process, descriptors);
@@ -81,7 +80,7 @@ fn no_streams() -> ContainerError {
     ContainerError::create("the agent did not send the stdio descriptors")
 }
 
-/// Answers the process, and the master of its terminal.
+/// Starts the process in the container. Returns its PID and, for a TTY exec, the PTY master.
 fn start_in_container(
     directory: &Path,
     spec: &ContainerSpec,
@@ -125,7 +124,7 @@ fn start_in_container(
     Ok((pid, Some(master)))
 }
 
-/// Until the process ends, or the agent closes the socket: then it is killed.
+/// Waits for the process to exit. Kills it if the agent closes the control socket first.
 fn wait(pid: i32, children: &OwnedFd, control: &OwnedFd) -> Option<ExecStatus> {
     let mut watching = true;
     loop {
@@ -147,8 +146,9 @@ fn wait(pid: i32, children: &OwnedFd, control: &OwnedFd) -> Option<ExecStatus> {
         signals::drain(children.as_raw_fd());
         if hung_up {
             watching = false;
-            // It leads a process group of its own.
-            // SAFETY: plain system calls on a child not yet reaped.
+            // The process leads its own process group, so kill the group too.
+            //
+            // SAFETY: plain system calls on a child that has not been reaped.
             unsafe {
                 libc::kill(-pid, libc::SIGKILL);
                 libc::kill(pid, libc::SIGKILL);

@@ -1,6 +1,7 @@
-//! The last step inside the container: finding the program and becoming it.
-//! What goes wrong here is the user's, and is told in the words every engine
-//! uses; it travels through a pipe that a successful `exec` closes.
+//! libcontainer executor: the last step inside the container, which resolves the executable and calls `execve`.
+//!
+//! Failures here are user errors and use the same messages as other runtimes. They are reported through a close-on-exec
+//! pipe, so EOF means success.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -18,14 +19,14 @@ use nix::unistd::AccessFlags;
 use crate::exec::TerminalSize;
 use crate::{selinux, terminal};
 
-/// The shim's end of the pipe.
+/// The shim's end of the pipe that reports exec errors.
 pub(crate) struct ExecReport {
     reader: std::io::PipeReader,
     writer: Option<OwnedFd>,
 }
 
 impl ExecReport {
-    /// `size` is the terminal's, where the program gets one.
+    /// Creates the pipe and its executor. `size` is the initial terminal size, if the process has a TTY.
     pub fn new(size: Option<TerminalSize>) -> std::io::Result<(Self, ProgramExecutor)> {
         let (reader, writer) = std::io::pipe()?;
         let writer = OwnedFd::from(writer);
@@ -43,9 +44,9 @@ impl ExecReport {
         ))
     }
 
-    /// Waits until the program runs (`None`) or has failed to.
+    /// Waits for `execve`. Returns `None` on success, or the error message.
     pub fn outcome(mut self) -> Option<String> {
-        // Without our own end, the pipe ends when the child's is closed.
+        // Close the shim's copy of the write end, so that the read sees EOF when the child's copy closes.
         self.writer = None;
         let mut text = String::new();
         let _ = self.reader.read_to_string(&mut text);
@@ -62,7 +63,7 @@ pub(crate) struct ProgramExecutor {
 
 impl ProgramExecutor {
     pub(super) fn report(&self, text: &str) {
-        // SAFETY: the text is valid for its length; the pipe takes it whole.
+        // SAFETY: `text` is valid for reads of its length. It fits in the pipe buffer.
         unsafe { libc::write(self.report, text.as_ptr().cast(), text.len()) };
     }
 }
@@ -107,8 +108,7 @@ impl Executor for ProgramExecutor {
             return fail(format!("exec: {path:?}: invalid path"));
         };
         if let Some(size) = self.size {
-            // Here and not by whoever holds the master: the program may ask
-            // for it with its first instruction.
+            // Set the size here rather than through the master, because the process may query it as soon as it starts.
             terminal::set_size(&std::io::stdin(), size);
         }
         let Err(error) = nix::unistd::execve(&program, &args, &self.environment.borrow());
@@ -116,7 +116,8 @@ impl Executor for ProgramExecutor {
     }
 }
 
-/// Here and not when the program starts: the hooks in between are the container's programs, too.
+/// Sets the SELinux exec label. This happens during validation rather than just before `execve`, because hooks that run
+/// in between also need the container's label.
 fn apply_selinux_label(spec: &Spec) -> Result<(), String> {
     let process = spec.process().as_ref();
     let Some(label) = process.and_then(|it| it.selinux_label().as_ref()) else {
@@ -132,7 +133,7 @@ fn arguments(spec: &Spec) -> &[String] {
         .unwrap_or_default()
 }
 
-/// As `execvp` searches, in the container's own PATH, root and identity.
+/// Resolves the executable like `execvp`, using the container's `PATH`, root and user.
 fn find_executable(spec: &Spec) -> Result<String, String> {
     let name = arguments(spec).first().cloned().unwrap_or_default();
     if name.is_empty() {

@@ -1,6 +1,7 @@
-//! Where the mounts of a container are prepared. The root of a pod with users of its own is nobody for the host and may not
-//! pass the node's directories: its container's are prepared below one that all may pass, and show as owners those whom that
-//! pod knows.
+//! Mount staging and ID-mapped mounts.
+//!
+//! Root in a pod's user namespace is unprivileged on the host and cannot traverse the node's data directory. The
+//! container's mounts are therefore staged under a world-traversable directory, as ID-mapped mounts.
 
 use std::borrow::Cow;
 use std::fs::{self, File, Permissions};
@@ -14,18 +15,19 @@ use crate::error::ContainerError;
 use crate::spec::{ContainerSpec, Namespaces, PidNamespace, Users};
 use crate::subpath;
 
-/// Mounted upon in the start's own mount namespace alone: for the host it stays empty.
+/// World-traversable staging directory. It is only mounted over in the shim's private mount namespace, so it stays
+/// empty on the host.
 const STAGING_DIR: &str = "/run/trireme-containers";
 
 pub(crate) struct MountStaging {
     root: PathBuf,
     users: Option<(Users, File)>,
-    /// Namespaces that are named by their descriptors.
+    /// Keeps open the namespace descriptors that are referenced by `/proc/self/fd` paths.
     namespace_fds: Vec<File>,
 }
 
 impl MountStaging {
-    /// To be called in the mount namespace of the start.
+    /// Prepares the staging directory. Must be called in the shim's private mount namespace.
     pub fn prepare(directory: &Path, spec: &ContainerSpec) -> Result<MountStaging, ContainerError> {
         let Some(users) = &spec.namespaces.users else {
             return Ok(MountStaging {
@@ -40,7 +42,7 @@ impl MountStaging {
         fs::create_dir_all(&root)
             .and_then(|()| fs::set_permissions(&root, Permissions::from_mode(0o755)))
             .map_err(|e| ContainerError::io("create", &root, e))?;
-        // It holds nothing but places to mount at.
+        // The tmpfs holds only mount points.
         let options = Some("mode=755,size=1m");
         nix::mount::mount(
             Some("place"),
@@ -61,17 +63,18 @@ impl MountStaging {
         self.root.join("rootfs")
     }
 
-    /// Where the source of a bind mount is prepared.
+    /// Returns the staging path for the source of a bind mount.
     pub fn bind(&self, index: usize) -> PathBuf {
         self.root.join("subpaths").join(index.to_string())
     }
 
-    /// Whom the host knows the container's root as.
+    /// Returns the host UID of the container's root user, if the pod has a user namespace.
     pub fn owner(&self) -> Option<u32> {
         self.users.as_ref().map(|(users, _)| users.first)
     }
 
-    /// An image's layers as the container is to see them; each image has a `name` of its own.
+    /// Returns the paths of an image's layers, ID-mapped if the pod has a user namespace. `name` must be unique per
+    /// image.
     pub fn layers(&self, name: &str, layers: &[PathBuf]) -> Result<Vec<PathBuf>, ContainerError> {
         if self.users.is_none() {
             return Ok(layers.to_vec());
@@ -87,7 +90,8 @@ impl MountStaging {
         layers.iter().enumerate().map(map_layer).collect()
     }
 
-    /// Makes a mount that is attached nowhere show the pod's users as owners in the place of the host's.
+    /// Applies the ID mapping of the pod's user namespace to a detached mount. Does nothing if the pod has no user
+    /// namespace.
     pub fn apply_idmap(&self, tree: &OwnedFd) -> std::io::Result<()> {
         let Some((_, namespace)) = &self.users else {
             return Ok(());
@@ -96,10 +100,10 @@ impl MountStaging {
             set: MOUNT_ATTR_IDMAP,
             clear: 0,
             propagation: 0,
-            // It was opened, so it is not negative.
+            // An open descriptor is never negative.
             users: namespace.as_raw_fd() as u64,
         };
-        // SAFETY: the path is empty and the attributes outlive the call, with their size given.
+        // SAFETY: the path is an empty C string, and `attributes` outlives the call and is passed with its size.
         let result = unsafe {
             libc::syscall(
                 libc::SYS_mount_setattr,
@@ -122,7 +126,8 @@ impl MountStaging {
         }
     }
 
-    /// The specification with namespaces that the pod's own root can find, as long as this lives.
+    /// Returns the spec with its namespace paths replaced by `/proc/self/fd` paths that the pod's root user can open.
+    /// They stay valid for the lifetime of `self`.
     pub fn with_namespace_fds<'a>(
         &mut self,
         spec: &'a ContainerSpec,

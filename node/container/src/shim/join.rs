@@ -1,5 +1,5 @@
-//! A further process in a container. libcontainer gives such a process neither the pod's users nor the container's seccomp filter,
-//! so its steps are taken here, in libcontainer's order.
+//! Joins a new process to a running container. libcontainer would apply neither the pod's user namespace nor the
+//! container's seccomp filter to it, so this module performs libcontainer's steps itself, in the same order.
 
 use std::fs::File;
 use std::io;
@@ -22,14 +22,15 @@ use crate::shim::executor::{ExecReport, ProgramExecutor};
 use crate::shim::seccomp_bpf::Filter;
 use crate::shim::{namespaces, start};
 
-/// Where a process's standard streams lead.
+/// The standard streams of the new process.
 pub(crate) enum Streams {
     Pipes([OwnedFd; 3]),
-    /// A terminal's master is sent here.
+    /// The socket over which the PTY master is sent.
     Terminal(OwnedFd),
 }
 
-/// Namespaces in the order of entering: what the mounts hide is needed before.
+/// Namespaces in the order in which they are entered. The mount namespace is last because it hides host paths that
+/// earlier steps need.
 const NAMESPACE_KINDS: [(&str, CloneFlags); 5] = [
     ("ipc", CloneFlags::CLONE_NEWIPC),
     ("uts", CloneFlags::CLONE_NEWUTS),
@@ -43,8 +44,8 @@ struct NamespaceFds {
     others: Vec<(File, CloneFlags)>,
 }
 
-/// Starts what `process` says beside the container's first process; answers its pid, as a child of this process, when its
-/// program runs.
+/// Starts the OCI `process` in the namespaces of the container's init process, as a child of this process. Returns its
+/// PID once `execve` has succeeded.
 pub(crate) fn start(
     init: &ProcessIdentity,
     cgroup: &Cgroup,
@@ -60,7 +61,8 @@ pub(crate) fn start(
     let spec = serde_json::from_value(json!({"ociVersion": "1.2.0", "process": process}));
     let spec: Spec = spec.map_err(|e| failed(&e))?;
     let namespace_fds = NamespaceFds::open(init).map_err(|e| failed(&e))?;
-    // The container sees the child while that still has the host's files: it is not to look into it.
+    // The child is visible in the container while it still has host files open. Make it non-dumpable so that the
+    // container cannot inspect it.
     prctl::set_dumpable(false).map_err(|e| failed(&e))?;
     // SAFETY: this process has one thread.
     let pid = match unsafe { fork() } {
@@ -73,7 +75,7 @@ pub(crate) fn start(
         }
         Err(e) => return Err(failed(&e)),
     };
-    // Their other ends are to end with the child.
+    // Close the parent's copies, so that the peers see EOF when the child exits.
     drop(streams);
     match report.outcome() {
         Some(text) => Err(start::start_error(text)),
@@ -85,7 +87,7 @@ impl NamespaceFds {
     fn open(init: &ProcessIdentity) -> io::Result<NamespaceFds> {
         let path = |pid: &str, kind: &str| format!("/proc/{pid}/ns/{kind}");
         let pid = init.pid.to_string();
-        // None where the container has the host's.
+        // Returns `None` if the container shares this namespace with the host.
         let ns_file = |kind: &str| -> io::Result<Option<File>> {
             let ns_file = File::open(path(&pid, kind))?;
             let own = std::fs::metadata(path("self", kind))?;
@@ -96,11 +98,11 @@ impl NamespaceFds {
         for (kind, flag) in NAMESPACE_KINDS {
             others.extend(ns_file(kind)?.map(|ns_file| (ns_file, flag)));
         }
-        // All that was opened is of this very process.
+        // Guard against PID reuse by checking that the opened namespaces belong to the original init process.
         if init.open().is_none() {
             return Err(io::Error::other("the container has exited"));
         }
-        // Holds for the children of this process.
+        // Entering a PID namespace only affects the children of this process.
         if let Some(processes) = processes {
             setns(&processes, CloneFlags::CLONE_NEWPID)?;
         }
@@ -108,7 +110,7 @@ impl NamespaceFds {
     }
 }
 
-/// Does not return when all goes well.
+/// Enters the container and calls `execve`. Returns only on failure.
 fn enter(
     namespace_fds: &NamespaceFds,
     cgroup: &Cgroup,
@@ -122,7 +124,7 @@ fn enter(
         .as_ref()
         .ok_or("the OCI spec has no process section")?;
     nix::unistd::setsid()?;
-    // 0 is whoever writes.
+    // PID 0 refers to the writing process.
     cgroup.join(0)?;
     if let Some(users) = &namespace_fds.users {
         namespaces::enter_userns(users)?;
@@ -134,7 +136,7 @@ fn enter(
     match streams {
         Streams::Pipes(pipes) => {
             for (target, pipe) in pipes.iter().enumerate() {
-                // SAFETY: plain system call; the standard streams belong to whoever runs here.
+                // SAFETY: plain system call. This forked child owns its standard streams.
                 if unsafe { libc::dup2(pipe.as_raw_fd(), target as i32) } < 0 {
                     return Err(io::Error::last_os_error().into());
                 }
@@ -142,7 +144,7 @@ fn enter(
         }
         Streams::Terminal(socket) => {
             use std::os::fd::IntoRawFd;
-            // It closes the socket.
+            // `setup_console` closes the socket.
             tty::setup_console(&*system, socket.into_raw_fd(), false)?;
         }
     }
@@ -153,19 +155,21 @@ fn enter(
     if let Some(profile) = process.apparmor_profile() {
         apparmor::apply_profile(profile)?;
     }
-    // Before the user is set, as the directory may be closed to it.
+    // Change directory before switching users, because the target user may lack access to it.
     std::env::set_current_dir(process.cwd())?;
-    // Fails where a link has led out of the container's root.
+    // This fails if a symlink led outside the container's root.
     std::env::current_dir()?;
     become_user(process)?;
-    // Whatever was opened on the way is not the program's.
+    // Do not leak descriptors to the new process.
+    //
     // SAFETY: plain system call.
     unsafe {
         let (init, last) = (3, libc::c_int::MAX);
         libc::syscall(libc::SYS_close_range, init, last, libc::CLOSE_RANGE_CLOEXEC);
     }
     capabilities::reset_effective(&*system)?;
-    // As late as can be: but for who gains no privileges, it takes a capability that is about to go.
+    // Load the filter as late as possible. Without `no_new_privs`, loading requires a capability that is about to be
+    // dropped.
     if let Some(filter) = filter.filter(|_| !no_new_privs) {
         filter.load()?;
     }
@@ -176,7 +180,7 @@ fn enter(
         filter.load()?;
     }
     let variables = process.env().clone().unwrap_or_default();
-    // From here on the executor itself tells what is wrong.
+    // From here on, the executor reports errors itself.
     if executor.validate(spec).is_ok() {
         executor.setup_envs(utils::parse_env(&variables))?;
         let _ = executor.exec(spec);
@@ -190,7 +194,7 @@ fn become_user(process: &Process) -> nix::Result<()> {
     let groups: Vec<Gid> = groups.map(|it| Gid::from_raw(*it)).collect();
     let (uid, gid) = (Uid::from_raw(user.uid()), Gid::from_raw(user.gid()));
     setgroups(&groups)?;
-    // What may stay of the capabilities is decided afterwards.
+    // Keep the capabilities across the UID change. They are dropped later.
     prctl::set_keepcaps(true)?;
     setresgid(gid, gid, gid)?;
     setresuid(uid, uid, uid)

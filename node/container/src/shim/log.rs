@@ -1,5 +1,5 @@
-//! The container's log in CRI format: time, stream, `F` or `P` (a part of a
-//! long line), text; rotated by size.
+//! Container log writer with size-based rotation. Each line is in CRI format: timestamp, stream, tag (`F` for a full
+//! line, `P` for a partial one) and content.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::Write;
@@ -9,14 +9,13 @@ use jiff::Timestamp;
 
 use crate::spec::LogSpec;
 
-/// Longest text of one log line; longer ones are written in parts, as
-/// containerd does.
+/// Maximum content of one log line. As in containerd, longer lines are split into partial lines.
 const LINE_MAX_BYTES: usize = 16 * 1024;
 
-/// Cuts one stream into lines.
+/// Splits one output stream into CRI log lines.
 pub(crate) struct LineSplitter {
     stream: &'static str,
-    /// The beginning of a line whose end has not come yet.
+    /// The start of a line whose newline has not arrived yet.
     pending: Vec<u8>,
 }
 
@@ -28,7 +27,7 @@ impl LineSplitter {
         }
     }
 
-    /// The log text for `bytes` read at `now`.
+    /// Appends `bytes`, read at `now`, and returns the log lines that are ready.
     pub fn push(&mut self, bytes: &[u8], now: Timestamp) -> Vec<u8> {
         let prefix = format!("{now:.9} {} ", self.stream);
         let mut text = Vec::with_capacity(bytes.len() + 2 * prefix.len());
@@ -51,7 +50,7 @@ impl LineSplitter {
         text
     }
 
-    /// The last line, where the stream ended without ending it: a part, so that no reader adds an end.
+    /// Returns the unterminated last line, if any. It is tagged as partial so that readers do not append a newline.
     pub fn finish(&mut self, now: Timestamp) -> Vec<u8> {
         let mut text = Vec::new();
         if !self.pending.is_empty() {
@@ -63,7 +62,7 @@ impl LineSplitter {
     }
 }
 
-/// The lengths at which `text` may be cut after a line.
+/// Returns the offset after each newline in `text`.
 fn line_ends(text: &[u8]) -> impl DoubleEndedIterator<Item = usize> + '_ {
     text.iter()
         .enumerate()
@@ -79,7 +78,7 @@ fn append(text: &mut Vec<u8>, prefix: &str, tag: u8, line: &[u8]) {
     text.push(b'\n');
 }
 
-/// The file, and its older ones.
+/// A log file and its rotated predecessors.
 pub(crate) struct LogFile {
     spec: LogSpec,
     file: Option<File>,
@@ -110,8 +109,8 @@ impl LogFile {
         Ok(())
     }
 
-    /// Writes whole lines. A full or failing disk loses them: a container must
-    /// not stop because its log cannot be written.
+    /// Writes whole lines. They are dropped if the disk is full or failing, because a container must not block on its
+    /// log.
     pub fn write(&mut self, mut text: &[u8]) {
         while !text.is_empty() {
             let remaining = self.spec.max_bytes.saturating_sub(self.bytes) as usize;
@@ -125,7 +124,7 @@ impl LogFile {
                     self.rotate();
                     continue;
                 }
-                // One line longer than a whole file may be.
+                // A single line exceeds the file size limit.
                 0 => line_ends(text).next().unwrap_or(text.len()),
                 count => count,
             };
@@ -139,14 +138,14 @@ impl LogFile {
             return;
         }
         if let Some(file) = &mut self.file {
-            // Counted even when lost, so that a full disk ends in a rotation.
+            // Count the bytes even if the write fails, so that a full disk eventually triggers a rotation.
             self.bytes += text.len() as u64;
             let _ = file.write_all(text);
         }
     }
 
     fn rotate(&mut self) {
-        // Oldest first; a name that does not exist yet is no error.
+        // Rename the oldest file first. Missing files are ignored.
         for number in (1..self.spec.max_files).rev() {
             let older = self.numbered(number);
             let newer = if number == 1 {

@@ -1,6 +1,5 @@
-//! The processes that carry libcontainer: a container's shim, the helper of an
-//! exec, and the first process of a shared pid namespace. All are this binary,
-//! started anew; none has a second thread before libcontainer is done.
+//! The shim processes: the container shim, the exec helper, and the init process of a shared PID namespace. Each is a
+//! re-exec of this binary and stays single-threaded until libcontainer has finished.
 
 mod diagnosis;
 mod exec;
@@ -21,10 +20,9 @@ use std::path::Path;
 
 use crate::control;
 
-/// Entry of the hidden subcommands, called by the binary's `main` before it
-/// makes any thread or runtime: `run DIR CGROUP_ROOT`, `exec DIR ORDER`,
-/// `pid-init CGROUP [USERS]`, `namespaces DIR ORDER`. Standard input is the control socket.
-/// Returns the process's exit code.
+/// Entry point of the hidden subcommands `run DIR CGROUP_ROOT`, `exec DIR EXEC_SPEC`, `pid-init CGROUP [USERNS]` and
+/// `namespaces DIR SANDBOX_SPEC`. `main` must call it before starting any thread or async runtime. Stdin is the control
+/// socket. Returns the process's exit code.
 pub fn shim_main(args: &[String]) -> i32 {
     let control = match take_control_socket() {
         Ok(control) => control,
@@ -38,7 +36,7 @@ pub fn shim_main(args: &[String]) -> i32 {
         ["run", directory, cgroup_root] => {
             supervise::run(Path::new(directory), cgroup_root, control)
         }
-        // An older agent says more.
+        // Older agents pass additional arguments.
         ["exec", directory, spec, ..] => exec::run(Path::new(directory), Path::new(spec), control),
         ["pid-init", cgroup] => pid_init::run(cgroup, None, control),
         ["pid-init", cgroup, users] => pid_init::run(cgroup, Some(Path::new(users)), control),
@@ -50,9 +48,9 @@ pub fn shim_main(args: &[String]) -> i32 {
     }
 }
 
-/// Takes descriptor 0 out of harm's way and puts `/dev/null` in its place.
+/// Moves the control socket from descriptor 0 to a new descriptor and replaces stdin with `/dev/null`.
 fn take_control_socket() -> std::io::Result<OwnedFd> {
-    // SAFETY: plain system calls; the new descriptor is owned at once.
+    // SAFETY: plain system calls. The new descriptor is wrapped in an `OwnedFd` immediately.
     let control = unsafe {
         let descriptor = libc::fcntl(0, libc::F_DUPFD_CLOEXEC, 3);
         if descriptor < 0 {
@@ -61,14 +59,14 @@ fn take_control_socket() -> std::io::Result<OwnedFd> {
         OwnedFd::from_raw_fd(descriptor)
     };
     let null = std::fs::File::open("/dev/null")?;
-    // SAFETY: as above.
+    // SAFETY: plain system call on valid descriptors.
     if unsafe { libc::dup2(null.as_raw_fd(), 0) } < 0 {
         return Err(std::io::Error::last_os_error());
     }
     Ok(control)
 }
 
-/// Sends one reply; an agent that has gone has no use for it.
+/// Sends a reply to the agent. Errors are ignored, because the agent may have exited.
 fn reply<T: serde::Serialize>(control: &OwnedFd, value: &T, descriptors: &[i32]) {
     if let Ok(packet) = serde_json::to_vec(value) {
         let _ = control::send(control.as_raw_fd(), &packet, descriptors);

@@ -1,4 +1,4 @@
-//! The namespaces of a pod with users of its own.
+//! Creates a pod's user namespace and the namespaces that it owns.
 
 use std::fmt::Display;
 use std::fs::{self, File};
@@ -18,7 +18,7 @@ use crate::spec::USERNS_ID_COUNT;
 
 type StepResult = Result<(), ContainerError>;
 
-/// Makes those that `order` wants, and keeps them in `directory`.
+/// Creates the namespaces for the JSON-encoded `SandboxSpec` and pins them in `directory`.
 pub(crate) fn run(directory: &Path, spec_json: &str, control: OwnedFd) -> i32 {
     let _ = std::env::set_current_dir("/");
     signals::reset();
@@ -33,7 +33,8 @@ fn failed(operation: &str, cause: &dyn Display) -> ContainerError {
     ContainerError::create(format!("failed to {operation}: {cause}"))
 }
 
-/// A process of its own enters them: the one that says who its users are has to stay outside.
+/// Forks a child to create the namespaces, because the process that writes the UID and GID maps must stay outside the
+/// user namespace.
 fn create_namespaces(directory: &Path, spec: &SandboxSpec) -> StepResult {
     let first = spec.first_user.ok_or_else(|| {
         failed(
@@ -67,7 +68,7 @@ fn create_namespaces(directory: &Path, spec: &SandboxSpec) -> StepResult {
         }
         Ok(())
     });
-    // It ends when it hears no more.
+    // The child exits when the socket closes.
     drop(near);
     let _ = waitpid(child, None);
     created
@@ -99,11 +100,11 @@ fn run_child(spec: &SandboxSpec, outside: &OwnedFd) {
         .and_then(|()| sandbox::set_hostname(spec))
         .and_then(|()| sandbox::set_sysctls(spec));
     reply(outside, &configured, &[]);
-    // The namespaces live in this process until they are kept.
+    // Keep the namespaces alive until the parent has pinned them.
     let _ = control::receive(outside.as_raw_fd());
 }
 
-/// Whoever enters a user namespace is nobody there at first.
+/// Switches to UID and GID 0 in the user namespace. A process that has just entered one has unmapped IDs.
 fn become_root() -> std::io::Result<()> {
     let (user, group) = (Uid::from_raw(0), Gid::from_raw(0));
     setresgid(group, group, group)?;
@@ -111,9 +112,9 @@ fn become_root() -> std::io::Result<()> {
     Ok(())
 }
 
-/// Makes this process, which has one thread, the root of a user namespace.
+/// Enters a user namespace as root. The process must be single-threaded.
 pub(crate) fn enter_userns(namespace: &File) -> std::io::Result<()> {
-    // It still holds what is the host's, and nobody there may look into it.
+    // The process still holds host resources, so prevent processes in the namespace from inspecting it.
     prctl::set_dumpable(false)?;
     setns(namespace, CloneFlags::CLONE_NEWUSER)?;
     become_root()

@@ -1,4 +1,4 @@
-//! Process 1 of a pod's shared pid namespace: it reaps and waits to be killed.
+//! PID 1 of a pod's shared PID namespace. It reaps zombies until it is killed.
 
 use std::fs::File;
 use std::os::fd::OwnedFd;
@@ -11,7 +11,7 @@ use crate::cgroup::Cgroup;
 use crate::process::ProcessIdentity;
 use crate::shim::{namespaces, reply, signals};
 
-/// `users` is the user namespace that its own is to belong to.
+/// Creates the PID namespace and forks its init process. `users` is the user namespace that should own it, if any.
 pub(crate) fn run(cgroup: &str, users: Option<&Path>, control: OwnedFd) -> i32 {
     let _ = setsid();
     let _ = std::env::set_current_dir("/");

@@ -1,7 +1,7 @@
-//! A container's seccomp filter as the kernel takes it, for the processes that `exec` adds.
+//! A container's seccomp profile compiled to BPF, for exec'd processes.
 //!
-//! Compiling one takes tens of milliseconds, which under a small limit of CPU is longer than a probe may take. So it is
-//! compiled outside of the container, and once.
+//! Compilation takes tens of milliseconds of CPU time, which can exceed a probe's timeout under a low CPU limit. The
+//! filter is therefore compiled once, outside the container's cgroup, and cached.
 
 use std::collections::BTreeSet;
 use std::error::Error;
@@ -20,7 +20,8 @@ const FILE: &str = "seccomp.bpf";
 pub(crate) struct Filter(Vec<u8>);
 
 impl Filter {
-    /// The one that the container in `directory` was started with, whatever has become of its profile since.
+    /// Returns the filter that the container in `directory` was started with, even if its profile file has changed
+    /// since.
     pub fn for_container(directory: &Path) -> Result<Filter, ContainerError> {
         let path = directory.join(FILE);
         let read = || -> Result<Vec<u8>, Box<dyn Error>> {
@@ -37,7 +38,7 @@ impl Filter {
         read().map(Filter).map_err(failed)
     }
 
-    /// Puts this process under it.
+    /// Installs the filter in the current process.
     pub fn load(&self) -> io::Result<()> {
         let steps = self.0.len() / size_of::<libc::sock_filter>();
         let program = libc::sock_fprog {
@@ -45,7 +46,7 @@ impl Filter {
             filter: self.0.as_ptr().cast_mut().cast(),
         };
         let mode = libc::SECCOMP_SET_MODE_FILTER;
-        // SAFETY: the kernel only copies the program, which outlives the call and is as long as it says.
+        // SAFETY: the kernel only copies the program, which outlives the call and has the stated length.
         match unsafe { libc::syscall(libc::SYS_seccomp, mode, 0, &raw const program) } {
             0 => Ok(()),
             _ => Err(io::Error::last_os_error()),
@@ -66,7 +67,7 @@ fn action(name: &Value, errno: &Value) -> Result<ScmpAction, Box<dyn Error>> {
     Ok(ScmpAction::from_str(text(name), Some(errno))?)
 }
 
-/// Reads a profile as libcontainer does.
+/// Compiles a profile with the same semantics as libcontainer.
 fn compile(profile: &Value) -> Result<ScmpFilterContext, Box<dyn Error>> {
     let default_action = action(&profile["defaultAction"], &profile["defaultErrnoRet"])?;
     let mut filter = ScmpFilterContext::new(default_action)?;
@@ -89,7 +90,7 @@ fn compile(profile: &Value) -> Result<ScmpFilterContext, Box<dyn Error>> {
             arguments.insert(argument);
             conditions.push(ScmpArgCompare::new(argument, operator, number("value")));
         }
-        // Of several conditions on one argument, one is enough.
+        // Several conditions on the same argument are combined with OR.
         let cases: Vec<&[ScmpArgCompare]> = match arguments.len() < conditions.len() {
             true => conditions.chunks(1).collect(),
             false => vec![&conditions],

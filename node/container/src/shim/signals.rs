@@ -1,22 +1,21 @@
-//! Signal dispositions, and the children a shim must reap.
+//! Signal handling and child reaping in the shim.
 
 use std::os::fd::{FromRawFd, OwnedFd};
 
-/// What a process left behind when it ended.
+/// Exit status of a reaped child.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ChildExit {
     pub exit_code: i32,
     pub signal: Option<i32>,
 }
 
-/// Every signal as a freshly started program expects it: dispositions and mask
-/// are inherited through `exec`, and Rust ignores SIGPIPE.
+/// Resets all signal dispositions and the signal mask to their defaults. Both are inherited across `exec`, and Rust
+/// ignores SIGPIPE.
 pub(crate) fn reset() {
     // SAFETY: plain system calls with valid, local arguments.
     unsafe {
-        // By system call: glibc ignores its two internal signals when it spawns
-        // and then refuses to let anybody touch them. The kernel's structure
-        // (handler, flags, restorer, mask) all zero is the default action.
+        // Use the raw syscall, because glibc ignores its two internal signals when spawning and does not allow changing
+        // them. An all-zero kernel `sigaction` (handler, flags, restorer, mask) selects the default action.
         let default = [0u64; 4];
         for signal in 1..=64 {
             libc::syscall(
@@ -33,8 +32,7 @@ pub(crate) fn reset() {
     }
 }
 
-/// From here on this process is only ended by SIGKILL, and hears of its
-/// children through the returned descriptor.
+/// Ignores termination signals, so that only SIGKILL stops this process, and returns a signalfd for SIGCHLD.
 pub(crate) fn install_handlers() -> std::io::Result<OwnedFd> {
     // SAFETY: plain system calls with valid, local arguments.
     unsafe {
@@ -61,7 +59,7 @@ pub(crate) fn install_handlers() -> std::io::Result<OwnedFd> {
     }
 }
 
-/// Forgets the signals received: `reap` looks at every child anyway.
+/// Discards pending signals. Their contents are not needed, because `reap` checks every child.
 pub(crate) fn drain(descriptor: i32) {
     let mut buffer = [0u8; 1024];
     // SAFETY: the buffer is valid for its length; the descriptor is
@@ -69,7 +67,7 @@ pub(crate) fn drain(descriptor: i32) {
     while unsafe { libc::read(descriptor, buffer.as_mut_ptr().cast(), buffer.len()) } > 0 {}
 }
 
-/// Reaps every child that has ended; says how `watched` ended.
+/// Reaps every exited child. Returns the status of `watched` if it was one of them.
 pub(crate) fn reap(watched: i32) -> Option<ChildExit> {
     let mut found = None;
     loop {
@@ -85,9 +83,8 @@ pub(crate) fn reap(watched: i32) -> Option<ChildExit> {
     }
 }
 
-/// Kills and reaps every child: after a failed start. A zombie left to the
-/// host's init would hold the container's pid namespace, and with it the end of
-/// the container's first process, until that init cares to reap it.
+/// Kills and reaps every child after a failed start. A zombie reparented to the host's init would keep the container's
+/// PID namespace alive, and block the exit of the container's init process, until it is reaped.
 pub(crate) fn kill_children() {
     let own = std::process::id();
     let list = std::fs::read_to_string(format!("/proc/self/task/{own}/children"));
@@ -99,7 +96,7 @@ pub(crate) fn kill_children() {
         // SAFETY: plain system call on a child not yet reaped.
         unsafe { libc::kill(pid, libc::SIGKILL) };
     }
-    // SAFETY: plain system call; ends with ECHILD.
+    // SAFETY: plain system call. The loop ends with `ECHILD`.
     while unsafe { libc::waitpid(-1, std::ptr::null_mut(), 0) } > 0 {}
 }
 

@@ -1,4 +1,5 @@
-//! From a specification to a running program.
+//! Container startup in the shim: sets up the cgroup, rootfs and mounts, and starts the entrypoint through
+//! libcontainer.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -26,12 +27,12 @@ use crate::spec::{ContainerSpec, MountSource, Propagation, User};
 use crate::state::{RunningState, write_json};
 use crate::{control, mounts, selinux, subpath};
 
-/// libcontainer's name for the container, within our state directory.
+/// The container ID passed to libcontainer. It only needs to be unique within the container's state directory.
 const OCI_ID: &str = "oci";
-/// What libcontainer is told, there.
+/// The OCI bundle configuration in the container's state directory.
 pub(crate) const CONFIG_FILE: &str = "config.json";
 
-/// A running program and our ends of its streams.
+/// A started container and the shim's ends of its standard streams.
 pub(crate) struct Running {
     pub state: RunningState,
     pub io: ContainerIo,
@@ -46,7 +47,7 @@ pub(crate) enum ContainerIo {
     Terminal(OwnedFd),
 }
 
-/// Creates and starts. On an error no process of the container is left.
+/// Creates and starts the container. On error, none of its processes remain.
 pub(crate) fn start(
     directory: &Path,
     spec: &ContainerSpec,
@@ -55,7 +56,7 @@ pub(crate) fn start(
 ) -> Result<Running, ContainerError> {
     let cgroup = Cgroup::new(spec.cgroup_path());
     cgroup.create()?;
-    // The quota is for the program: under a small one, setting up would take seconds.
+    // Apply the CPU limit later, just before the entrypoint starts. Under a low limit, setup would take seconds.
     cgroup.apply(&Limits {
         cpu_quota_us: None,
         ..spec.limits.clone()
@@ -85,7 +86,7 @@ pub(crate) fn start(
     let is_covered = bundle::dev_volume_has_nodes(spec, &binds);
     let result = launch(directory, spec, &cgroup, is_covered, diagnosis);
     own_mounts.leave()?;
-    // libcontainer sets the container's score on this process first.
+    // Restore the shim's OOM score, because libcontainer sets the container's score on this process first.
     protect_from_oom();
     let (pid, io) = match result {
         Ok(started) => started,
@@ -108,9 +109,8 @@ pub(crate) fn start(
     })
 }
 
-/// The mounts of a start are made in a namespace of their own, which only the
-/// container keeps: its end unmounts everything, and no mount of another pod
-/// is held by it.
+/// A private mount namespace for container setup. Only the container keeps these mounts, so its exit unmounts
+/// everything and it does not hold mounts of other pods.
 struct MountNamespace {
     outside: fs::File,
 }
@@ -153,9 +153,9 @@ impl MountNamespace {
     }
 }
 
-/// The volumes whose mounts go both ways, by their place among the mounts. They are taken while
-/// this process is in the host's mount namespace: from the one that it enters then, nothing would
-/// come back.
+/// Clones the mount trees of volumes with `Bidirectional` propagation, keyed by index in `spec.mounts`. This must
+/// happen in the host's mount namespace, because clones made in the private namespace would not propagate back to the
+/// host.
 fn shared_trees(spec: &ContainerSpec) -> Result<BTreeMap<usize, OwnedFd>, ContainerError> {
     let mut trees = BTreeMap::new();
     for (index, mount) in spec.mounts.iter().enumerate() {
@@ -165,7 +165,7 @@ fn shared_trees(spec: &ContainerSpec) -> Result<BTreeMap<usize, OwnedFd>, Contai
             let reason = if spec.namespaces.users.is_some() {
                 Some("in a pod with a user namespace")
             } else if mount.destination == Path::new("/dev") {
-                // The host would get the container's own devices.
+                // The container's device mounts would propagate to the host.
                 Some("at /dev")
             } else {
                 None
@@ -187,7 +187,7 @@ fn shared_trees(spec: &ContainerSpec) -> Result<BTreeMap<usize, OwnedFd>, Contai
     Ok(trees)
 }
 
-/// The sources of bind mounts, checked, with sub-paths resolved.
+/// Validates and returns the bind mount source for each mount, with `subPath` resolved.
 fn prepare_binds(
     directory: &Path,
     staging: &MountStaging,
@@ -249,8 +249,7 @@ fn prepare_binds(
     Ok(binds)
 }
 
-/// Images may name a working directory they do not have. Beneath a volume it
-/// is the volume's business.
+/// Creates the working directory, which the image may not contain. A directory inside a volume is not created.
 fn create_working_directory(
     spec: &ContainerSpec,
     rootfs: &Path,
@@ -360,8 +359,8 @@ fn launch(
     Ok((pid as u32, io))
 }
 
-/// Takes away what lies above a volume at `/dev` (see [`bundle::dev_volume_has_nodes`]), while the container's first process waits to
-/// be started.
+/// Unmounts the temporary mount over a volume at `/dev` (see [`bundle::dev_volume_has_nodes`]) while the container's
+/// init process waits to be started.
 fn unmount_dev_cover(pid: i32) -> Result<(), ContainerError> {
     let failed = |e: &dyn std::fmt::Display| {
         ContainerError::create(format!("failed to expose the volume at /dev: {e}"))
@@ -376,7 +375,7 @@ fn unmount_dev_cover(pid: i32) -> Result<(), ContainerError> {
         .map_err(|e| failed(&e))
 }
 
-/// Makes pipes belong to the program's user, who can open `/dev/stdout` only then.
+/// Changes the owner of the stdio pipes to the container's user, which otherwise cannot open `/dev/stdout`.
 pub(crate) fn chown_pipes(spec: &ContainerSpec, user: &User, pipes: &[OwnedFd]) {
     let first = spec
         .namespaces
@@ -389,14 +388,14 @@ pub(crate) fn chown_pipes(spec: &ContainerSpec, user: &User, pipes: &[OwnedFd]) 
             rustix::fs::FileType::from_raw_mode(status.st_mode) == rustix::fs::FileType::Fifo
         });
         if is_pipe {
-            // Without, it still writes to what it was given.
+            // If this fails, the process can still write to its inherited descriptors.
             let _ = rustix::fs::fchown(pipe, Some(owner), None);
         }
     }
 }
 
-/// A socket libcontainer sends the terminal's master to. Its path may be
-/// longer than an address holds, so it is bound by way of the directory.
+/// Creates the console socket on which libcontainer sends the PTY master. It is bound through a directory descriptor,
+/// because its path may exceed the `sockaddr_un` length limit.
 fn listen_for_console(directory: &Path) -> Result<(UnixListener, PathBuf), ContainerError> {
     let name = format!("console-{}.sock", std::process::id());
     let path = directory.join(&name);
@@ -422,8 +421,8 @@ pub(crate) fn start_error(text: String) -> ContainerError {
     }
 }
 
-/// The program's own error first, then libcontainer's log, then its error with
-/// all its causes.
+/// Returns the most specific error available: the executor's error, then libcontainer's log, then libcontainer's error
+/// with its source chain.
 fn best_error(
     error: LibcontainerError,
     report: ExecReport,
@@ -447,16 +446,16 @@ fn best_error(
     ContainerError::create(format!("unable to start container process: {text}"))
 }
 
-/// Just above what the kernel never kills: a dead shim costs an exit code.
-/// Without CAP_SYS_RESOURCE, back to what an ordinary process has.
+/// Sets the shim's `oom_score_adj` just above the unkillable minimum, because losing the shim loses the container's
+/// exit code. Without `CAP_SYS_RESOURCE`, resets it to 0.
 pub(crate) fn protect_from_oom() {
     if fs::write(OOM_SCORE_FILE, "-998").is_err() {
         let _ = fs::write(OOM_SCORE_FILE, "0");
     }
 }
 
-/// The score the container can be given: lowering it below our own takes
-/// CAP_SYS_RESOURCE, which an agent in a container may lack.
+/// Tries to set this process's `oom_score_adj` and returns the resulting value, which the container can also be given.
+/// Lowering it requires `CAP_SYS_RESOURCE`, which an agent running in a container may lack.
 pub(crate) fn allowed_oom_score(wanted: i32) -> i32 {
     if fs::write(OOM_SCORE_FILE, wanted.to_string()).is_ok() {
         return wanted;

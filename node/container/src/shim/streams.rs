@@ -1,5 +1,5 @@
-//! What flows through a shim: the container's output to its log and to
-//! attached clients, the clients' input to the container.
+//! Stdio forwarding in the shim: container output goes to the log and to attached clients, and client input goes to the
+//! container.
 
 use std::collections::VecDeque;
 use std::io::{ErrorKind, Read, Write};
@@ -17,17 +17,16 @@ use crate::exec::TerminalSize;
 use crate::shim::log::{LineSplitter, LogFile};
 use crate::terminal;
 
-/// Output a client may fall behind before it is cut off: the container's
-/// output must not wait for it.
+/// Maximum output queued for a client before it is disconnected. A slow client must not block the container's output.
 const CLIENT_QUEUE_BYTES: usize = 1024 * 1024;
-/// Clients of one container at a time.
+/// Maximum number of clients attached to one container.
 const MAX_CLIENTS: usize = 16;
-/// Input held for a container that does not read; clients wait beyond it.
+/// Maximum input queued for a container that is not reading. Beyond this, clients see backpressure.
 const STDIN_QUEUE_BYTES: usize = 64 * 1024;
-/// One read from the container: a pipe's whole capacity.
+/// Size of one read from the container, equal to the pipe capacity.
 const READ_BYTES: usize = 64 * 1024;
 
-/// Listens at a name in a directory, however long the directory's path.
+/// Binds a Unix socket in `directory`, even if its path exceeds the `sockaddr_un` length limit.
 pub(crate) fn bind_in(directory: &Path, name: &str) -> std::io::Result<UnixListener> {
     let handle = std::fs::File::open(directory)?;
     UnixListener::bind(format!("/proc/self/fd/{}/{name}", handle.as_raw_fd()))
@@ -57,7 +56,7 @@ impl Output {
         }
     }
 
-    /// Passes on what is there; false when the stream has ended.
+    /// Forwards available output to the log and clients. Returns false at EOF.
     pub fn pump(&mut self, log: &mut LogFile, clients: &mut [Client]) -> bool {
         let mut buffer = vec![0u8; READ_BYTES];
         // SAFETY: the buffer is valid for writes of its length.
@@ -87,13 +86,13 @@ impl Output {
         retry
     }
 
-    /// What is left of a line when the shim stops reading.
+    /// Writes any unterminated last line when the shim stops reading.
     pub fn finish(&mut self, log: &mut LogFile) {
         log.write(&self.splitter.finish(Timestamp::now()));
     }
 }
 
-/// The container's standard input, or the terminal's master.
+/// The container's stdin pipe or PTY master, with its write queue.
 pub(crate) struct Input {
     descriptor: Option<OwnedFd>,
     queue: VecDeque<u8>,
@@ -113,7 +112,7 @@ impl Input {
         }
     }
 
-    /// Where to write, while there is something to write.
+    /// Returns the descriptor to poll for writing, if input is queued.
     pub fn wants_write(&self) -> Option<RawFd> {
         let descriptor = self.descriptor.as_ref()?;
         (!self.queue.is_empty()).then_some(descriptor.as_raw_fd())
@@ -129,7 +128,7 @@ impl Input {
         }
     }
 
-    /// A client has closed its stdin.
+    /// Handles a client closing its stdin.
     fn client_closed(&mut self) {
         if self.once && !self.is_terminal {
             self.closing = true;
@@ -156,7 +155,7 @@ impl Input {
             match std::io::Error::last_os_error().kind() {
                 ErrorKind::WouldBlock => return,
                 ErrorKind::Interrupted => {}
-                // The container has closed its stdin: nobody will read.
+                // The container closed its stdin, so discard the input.
                 _ => {
                     self.queue.clear();
                     self.descriptor = None;
@@ -178,7 +177,7 @@ pub(crate) struct Client {
     pub disconnected: bool,
 }
 
-/// Takes a new client, unless there are too many.
+/// Accepts pending clients, dropping any beyond `MAX_CLIENTS`.
 pub(crate) fn accept(listener: &UnixListener, clients: &mut Vec<Client>) {
     while let Ok((stream, _)) = listener.accept() {
         if clients.len() >= MAX_CLIENTS || stream.set_nonblocking(true).is_err() {
@@ -222,7 +221,7 @@ impl Client {
         }
     }
 
-    /// Reads once and acts on every whole frame.
+    /// Reads from the socket once and handles every complete frame.
     pub fn receive(&mut self, input: &mut Input) {
         let mut buffer = [0u8; 16 * 1024];
         match self.stream.read(&mut buffer) {

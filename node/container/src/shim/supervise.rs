@@ -1,4 +1,4 @@
-//! A container's shim from its first line to the container's exit.
+//! Main loop of the container shim: starts the container, forwards its streams, and records its exit.
 
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::net::UnixListener;
@@ -25,10 +25,10 @@ use crate::state::{
 };
 use crate::terminal;
 
-/// How long the last output may take to come once the program has ended: it is
-/// in the pipe already, unless a process outside the cgroup holds the pipe.
+/// Timeout for draining output after the container exits. The output is already in the pipe, so this only expires if a
+/// process outside the cgroup holds the pipe open.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
-/// Exit code of a program that never ran, as container engines give it.
+/// The conventional exit code of a container whose entrypoint failed to start.
 const START_ERROR_EXIT_CODE: i32 = 128;
 
 pub(crate) fn run(directory: &Path, cgroup_root: &str, control: OwnedFd) -> i32 {
@@ -74,8 +74,9 @@ fn serve(directory: &Path, cgroup_root: &str, control: &OwnedFd) -> Result<(), C
         .map_err(|e| ContainerError::create(format!("failed to set up SIGCHLD handling: {e}")))?;
     write_json(&directory.join(STATE_FILE), &running.state, false)?;
     reply(control, &ShimReply::Started(running.state.clone()), &[]);
-    // What starting needed is not needed again, however long the container runs.
-    // SAFETY: plain call; there is no other thread.
+    // Release the memory that was only needed for startup.
+    //
+    // SAFETY: plain call in a single-threaded process.
     unsafe { libc::malloc_trim(0) };
     crate::release_code_pages();
 
@@ -83,8 +84,8 @@ fn serve(directory: &Path, cgroup_root: &str, control: &OwnedFd) -> Result<(), C
     Ok(())
 }
 
-/// Own session, own cgroup, default signals, and orphans of the container come
-/// to us.
+/// Detaches the shim from the agent: it gets its own session and cgroup, resets its signals, and becomes the subreaper
+/// for the container's orphans.
 fn detach_from_agent(cgroup_root: &str) -> Result<(), ContainerError> {
     let _ = nix::unistd::setsid();
     let _ = std::env::set_current_dir("/");
@@ -112,7 +113,7 @@ fn supervise(
     let init = state.init.pid as i32;
     let (mut outputs, mut input) = open_streams(io, spec);
     let mut clients: Vec<Client> = Vec::new();
-    // It may have ended before SIGCHLD was blocked.
+    // The container may have exited before SIGCHLD was blocked.
     let mut exited = signals::reap(init);
     while exited.is_none() {
         poll_once(
@@ -129,7 +130,7 @@ fn supervise(
     }
     let finished_at = Timestamp::now();
     let cgroup = Cgroup::new(spec.cgroup_path());
-    // Whatever it left behind, with a shared pid namespace or without.
+    // Kill any remaining processes, whether or not the PID namespace is shared.
     cgroup.kill();
 
     let deadline = Instant::now() + DRAIN_TIMEOUT;
@@ -191,7 +192,7 @@ fn open_streams(io: ContainerIo, spec: &ContainerSpec) -> (Vec<Output>, Input) {
         }
         ContainerIo::Terminal(master) => {
             let _ = terminal::set_nonblocking(master.as_raw_fd());
-            // Without `stdin: true` nobody may type, yet sizes still apply.
+            // Keep the master for resizing, even if the container does not accept input (`stdin: false`).
             let input = master.try_clone().ok();
             (
                 vec![Output::stdout(master)],
@@ -201,7 +202,7 @@ fn open_streams(io: ContainerIo, spec: &ContainerSpec) -> (Vec<Output>, Input) {
     }
 }
 
-/// Waits for something to happen and deals with it.
+/// Runs one iteration of the event loop: polls all descriptors and handles those that are ready.
 fn poll_once(
     timeout: PollTimeout,
     children: &OwnedFd,
@@ -242,7 +243,7 @@ fn poll_once(
         list.push(PollFd::new(borrowed, PollFlags::POLLOUT));
     }
     if poll(&mut list, timeout).is_err() {
-        // Interrupted: the caller looks again.
+        // The poll was interrupted. The caller polls again.
         return;
     }
     let ready: Vec<bool> = list

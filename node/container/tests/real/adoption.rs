@@ -1,4 +1,4 @@
-//! Containers outlive the agent.
+//! Tests that containers survive an agent restart and are adopted again.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -16,8 +16,8 @@ cases![
     adoption_waits_for_starting_shim,
 ];
 
-/// `agent DIRECTORY CGROUP_ROOT SPEC`: starts the container, says so, and
-/// waits to be killed.
+/// Implements the `agent DIRECTORY CGROUP_ROOT SPEC` subcommand: starts the container, prints its PID, and waits to be
+/// killed.
 pub fn agent(args: &[String]) -> ExitCode {
     let spec: ContainerSpec =
         serde_json::from_slice(&std::fs::read(&args[2]).expect("spec")).expect("spec");
@@ -95,7 +95,7 @@ async fn container_survives_agent_kill() {
     assert_eq!(exit.exit_code, 42);
     assert_eq!(fixture.log("survivor"), ["stdout F lived on"]);
 
-    // A third agent still learns of it.
+    // A third agent can still read the exit status.
     let third = Runtime::open(config(&fixture.directory, &fixture.cgroup_root))
         .await
         .expect("open a third time");
@@ -149,7 +149,7 @@ async fn interrupted_creations_are_cleared() {
 
 async fn adoption_waits_for_starting_shim() {
     let fixture = Fixture::new().await;
-    // It stops before it is the shim, and says so.
+    // The wrapper writes its PID and stops itself before it executes the shim.
     let script = r#"echo $$ > "$0"; kill -STOP $$; exec "$@""#;
     let pid_file = fixture.directory.join("stopped");
     let mut slow = config(&fixture.directory, &fixture.cgroup_root);

@@ -1,4 +1,4 @@
-//! Exec and attach.
+//! Tests of container exec and attach.
 
 use std::time::{Duration, Instant};
 
@@ -46,7 +46,7 @@ async fn exec_returns_streams_and_exit_code() {
     let mut stdin = exec.stdin.take().expect("stdin");
     let mut stdout = exec.stdout.take().expect("stdout");
     let mut stderr = exec.stderr.take().expect("stderr");
-    // More than a pipe holds.
+    // Send more than the pipe capacity.
     let sent = "0123456789abcdef".repeat(20_000);
     let copy = sent.clone();
     let writer = tokio::spawn(async move {
@@ -139,7 +139,7 @@ async fn exec_probe_times_out_and_kills() {
     assert!(matches!(error, ContainerError::Timeout { .. }), "{error}");
     assert_eq!(error.to_string(), "command timed out after 500 ms");
     assert!(begun.elapsed() < Duration::from_secs(5));
-    // The process must go; how soon is the scheduler's affair.
+    // The process must be killed, but the timing depends on the scheduler.
     loop {
         let output = fixture
             .runtime
@@ -174,7 +174,7 @@ async fn exec_errors_are_descriptive() {
     fixture.finish().await;
 }
 
-/// Same namespaces, cgroups, root and identity as the container.
+/// An exec'd process has the container's namespaces, cgroups, rootfs and user.
 async fn exec_joins_the_container() {
     let fixture = Fixture::new().await;
     let script = "for n in mnt pid ipc uts net; do readlink /proc/self/ns/$n; done; \
@@ -282,7 +282,7 @@ async fn attach_reaches_a_terminal() {
         .await;
     let mut seen = String::new();
     let mut buffer = [0u8; 1024];
-    // The size travels beside the input, so ask until it has arrived.
+    // Resize events are not ordered with the input, so poll until the new size appears.
     while !seen.contains("11 77") {
         stdin.write_all(b"x\n").await.expect("write");
         let count = stdout.read(&mut buffer).await.expect("read");
@@ -304,7 +304,7 @@ async fn slow_clients_do_not_stop_the_container() {
         .create_and_start(&spec)
         .await
         .expect("start");
-    // Attached, and never read.
+    // Attach without ever reading the output.
     let mut attached = fixture.runtime.attach("flood").await.expect("attach");
     let mut stdin = attached.stdin.take().expect("stdin");
     stdin.write_all(b"go\n").await.expect("write");

@@ -1,5 +1,4 @@
-//! What every case stands on: a runtime on a directory of its own, a busybox
-//! layer, and a look at what is left when the case is over.
+//! Test fixture: a runtime in a temporary directory, a busybox layer, and a leak check at the end of each test case.
 
 use std::future::Future;
 use std::path::{Path, PathBuf};
@@ -15,7 +14,7 @@ pub type Case = (
     fn() -> Pin<Box<dyn Future<Output = ()> + Send>>,
 );
 
-/// Lists async functions as cases.
+/// Declares async functions as test cases.
 #[macro_export]
 macro_rules! cases {
     ($($name:ident),* $(,)?) => {
@@ -31,7 +30,7 @@ pub struct Fixture {
     pub cgroup_root: String,
     sandbox: Option<PodSandbox>,
     finished: bool,
-    /// Removed last.
+    /// Declared last so that it is dropped last.
     _temporary: tempfile::TempDir,
 }
 
@@ -131,7 +130,7 @@ impl Fixture {
         self.directory.join("logs").join(format!("{id}.log"))
     }
 
-    /// The text of the log, without times: `stdout F hello`.
+    /// Returns the log lines without timestamps, for example `stdout F hello`.
     pub fn log(&self, id: &str) -> Vec<String> {
         std::fs::read_to_string(self.log_path(id))
             .unwrap_or_default()
@@ -144,7 +143,7 @@ impl Fixture {
             .collect()
     }
 
-    /// Starts, waits and returns the exit code and the log's texts.
+    /// Runs a container to completion and returns its exit code and output lines.
     pub async fn run(&self, spec: &ContainerSpec) -> (i32, Vec<String>) {
         self.runtime
             .create_and_start(spec)
@@ -159,7 +158,7 @@ impl Fixture {
         (exit.exit_code, text)
     }
 
-    /// Deletes everything and proves that nothing is left.
+    /// Deletes all containers and sandboxes, and asserts that no mounts, processes or cgroups leaked.
     pub async fn finish(mut self) {
         for container in self.runtime.list().expect("list") {
             self.runtime
@@ -195,8 +194,7 @@ impl Fixture {
     }
 }
 
-/// A case that failed or hung did not `finish`: by its own names, take away what it
-/// left, without a word about how it ought to have gone.
+/// Best-effort cleanup, without assertions, for a test case that failed or hung before calling `finish`.
 impl Drop for Fixture {
     fn drop(&mut self) {
         if self.finished {
@@ -227,7 +225,7 @@ pub fn config(directory: &Path, cgroup_root: &str) -> RuntimeConfig {
     }
 }
 
-/// Command lines that mention `text`.
+/// Returns the processes whose command line contains `text`.
 fn processes_matching(text: &str) -> Vec<String> {
     let own = std::process::id().to_string();
     let mut found = Vec::new();

@@ -1,4 +1,4 @@
-//! What a container sees and may do.
+//! Tests of container isolation: namespaces, mounts, capabilities, seccomp, devices and cgroup limits.
 
 use std::os::unix::fs::MetadataExt;
 
@@ -57,7 +57,7 @@ async fn failed_sandbox_is_cleaned_up() {
     let mut sandbox_spec = fixture.sandbox().spec.clone();
     sandbox_spec.pod_uid = "unlucky".to_string();
     sandbox_spec.share_process_namespace = true;
-    // In the place of the file that it is first written to.
+    // Make the write fail by creating a directory at the temporary file's path.
     let pod = fixture.directory.join("state/pods/unlucky");
     std::fs::create_dir_all(pod.join("sandbox.json.new")).expect("directory");
     let rejected = fixture.runtime.create_sandbox(&sandbox_spec).await;
@@ -68,7 +68,7 @@ async fn failed_sandbox_is_cleaned_up() {
     fixture.finish().await;
 }
 
-/// Somebody unmounted everything below the node's directory, without a reboot.
+/// A sandbox is recreated if its mounts were unmounted externally without a reboot.
 async fn unmounted_sandbox_is_recreated() {
     let fixture = Fixture::new().await;
     let sandbox_spec = fixture.sandbox().spec.clone();
@@ -154,7 +154,7 @@ async fn mounts_match_spec() {
         recursive_read_only: false,
         propagation: Default::default(),
     });
-    // The image lacks it.
+    // This directory does not exist in the image.
     spec.cwd = "/made/here".into();
     let (code, text) = fixture.run(&spec).await;
     assert_eq!(code, 0, "{text:?}");
@@ -263,7 +263,7 @@ async fn default_seccomp_profile_denies_unshare() {
     let (_, no_more) = fixture.run(&spec).await;
     assert_eq!(no_more, confined);
     (spec.user.uid, spec.no_new_privileges) = (0, false);
-    // Who may administer the system may make namespaces.
+    // `CAP_SYS_ADMIN` allows creating namespaces.
     spec.id = "admin".to_string();
     spec.log = trireme_container::LogSpec::at(fixture.log_path("admin"));
     spec.capabilities.add = vec!["SYS_ADMIN".to_string()];
@@ -329,7 +329,7 @@ async fn only_requested_devices_are_accessible() {
     });
     let (_, text) = fixture.run(&spec).await;
     assert_eq!(text, ["2"]);
-    // Kubernetes' volumeDevices may be anywhere.
+    // Kubernetes `volumeDevices` can be outside `/dev`.
     let mut spec = fixture.spec("elsewhere", "head -c 2 /disks/one | wc -c");
     spec.devices.push(Device {
         host_path: "/dev/zero".into(),
@@ -339,7 +339,7 @@ async fn only_requested_devices_are_accessible() {
     let (_, text) = fixture.run(&spec).await;
     assert_eq!(text, ["2"]);
 
-    // The host's own directory, as storage drivers want it: it stays as it is, and serves the next one, too.
+    // CSI drivers mount the host's `/dev`. It must stay unchanged and work for the next container too.
     let before = std::fs::symlink_metadata("/dev/ptmx").expect("ptmx").ino();
     for id in ["host", "host-again"] {
         let script = "test -c /dev/null && test ! -e /dev/my && echo there";
@@ -367,7 +367,7 @@ async fn only_requested_devices_are_accessible() {
     let after = std::fs::symlink_metadata("/dev/ptmx").expect("ptmx").ino();
     assert_eq!(before, after);
 
-    // A directory is all that it holds; one place is given once, also where the container has every device.
+    // A directory exposes all device nodes in it. Duplicate paths are created once, even in a privileged container.
     let nodes = fixture.directory.join("nodes");
     std::fs::create_dir_all(nodes.join("deep")).expect("directory");
     let created = std::process::Command::new("mknod")
@@ -423,9 +423,9 @@ async fn limits_are_set() {
     let shim = read_cgroup("memory", &shims, "cgroup.procs");
     let score = std::fs::read_to_string(format!("/proc/{shim}/oom_score_adj"));
     let score = score.expect("read the shim's oom_score_adj");
-    // Without CAP_SYS_RESOURCE it cannot be lowered.
+    // The score cannot be lowered without `CAP_SYS_RESOURCE`.
     assert!(["-998", "0"].contains(&score.trim()), "{score}");
-    // In every hierarchy, the one of v2 too.
+    // The process is in the container's cgroup in every hierarchy, including v2.
     let own = std::fs::read_to_string(format!("/proc/{}/cgroup", started.pid)).expect("cgroup");
     for line in own.lines() {
         assert!(line.ends_with(&path), "{line}");
@@ -447,7 +447,7 @@ async fn qos_weights_follow_cpu_requests() {
         let path = format!("{}/pods/{class}", fixture.cgroup_root);
         read_cgroup("cpu", &path, "cpu.shares")
     };
-    // The stand's own pod has the kernel's 1024.
+    // The fixture's own pod has the kernel default of 1024 shares.
     pod("one", Qos::Burstable, 512).await;
     pod("two", Qos::Burstable, 256).await;
     pod("idle", Qos::BestEffort, 2).await;
@@ -496,7 +496,7 @@ async fn shared_pid_namespaces_show_neighbours() {
     let second = fixture.spec_in(&sandbox, "second", &["/bin/ps"]);
     let (_, text) = fixture.run(&second).await;
     assert!(text.iter().any(|l| l.contains("5151")), "{text:#?}");
-    // One container's end is not the other's.
+    // One container's exit does not stop the other.
     let status = fixture
         .runtime
         .status("first")
@@ -531,7 +531,7 @@ async fn containers_can_use_host_namespaces() {
         })
         .collect();
     assert_eq!(text, host);
-    // Without a pid namespace of its own, the cgroup finds what is left.
+    // Without a private PID namespace, leftover processes are found through the cgroup.
     spec.id = "fork".to_string();
     spec.log = trireme_container::LogSpec::at(fixture.log_path("fork"));
     spec.args[2] = "sleep 1000 & echo begun; exit 3".to_string();
@@ -543,7 +543,7 @@ async fn containers_can_use_host_namespaces() {
 async fn layers_are_stacked() {
     let fixture = Fixture::new().await;
     let mut layers = vec![fixture.directory.join("layer")];
-    // More than `mount(2)` has room for.
+    // These layer paths exceed the option length limit of `mount(2)`.
     for number in 0..100 {
         let layer = fixture
             .directory

@@ -1,4 +1,4 @@
-//! Start, exit, signals, memory, logs, errors.
+//! Tests of the container lifecycle: start, exit, signals, OOM kills, logs and errors.
 
 use trireme_container::{ContainerError, ContainerState};
 
@@ -66,7 +66,7 @@ async fn exit_code_and_log() {
     fixture.finish().await;
 }
 
-/// Whoever asked may have lost interest; the container is still kept track of.
+/// A container is still tracked if the caller cancels `create_and_start`.
 async fn cancelled_start_is_still_tracked() {
     let fixture = Fixture::new().await;
     let spec = fixture.spec("cancelled", "sleep 1000");
@@ -112,7 +112,7 @@ async fn signals_reach_init_process() {
         matches!(late, Err(ContainerError::NotRunning { .. })),
         "{late:?}"
     );
-    // Rust ignores SIGPIPE; the container's programs must not inherit that.
+    // Rust ignores SIGPIPE. The container's processes must not inherit that.
     let (_, text) = fixture
         .run(&fixture.spec(
             "pipe",
@@ -217,7 +217,7 @@ async fn create_errors_are_descriptive() {
         "failed to mount \"/nowhere\" at \"/data\": no such file or directory"
     );
     let mut spec = fixture.spec("target", "true");
-    // A file where the mount wants a directory.
+    // The mount needs a directory, but the destination is a file.
     spec.mounts.push(bind("/tmp", "/etc/passwd", false));
     let message = start_error(spec).await;
     assert!(
@@ -293,7 +293,7 @@ async fn exits_are_broadcast() {
     fixture.finish().await;
 }
 
-/// A background child that holds stdout ends with the container.
+/// A background child that holds stdout open is killed with the container.
 async fn orphans_do_not_delay_exit() {
     let fixture = Fixture::new().await;
     let sandbox = fixture
@@ -325,7 +325,7 @@ pub fn bind(path: &str, destination: &str, read_only: bool) -> trireme_container
     }
 }
 
-/// Waits until the log holds the line; the case's own limit ends the wait.
+/// Waits until the log contains `line`. Only the test case's timeout bounds the wait.
 pub async fn wait_for_log(fixture: &Fixture, id: &str, line: &str) {
     while !fixture.log(id).iter().any(|l| l == line) {
         tokio::task::yield_now().await;

@@ -1,7 +1,7 @@
-//! Real containers from a static busybox, as root.
+//! Integration tests that run real containers from a static busybox. They require root.
 //!
-//! The test binary is also the shim (`shim …`) and, for the adoption test, an
-//! agent that gets killed (`agent …`).
+//! The test binary also acts as the shim (`shim ...`) and, for the adoption test, as an agent that gets killed (`agent
+//! ...`).
 
 mod adoption;
 mod exec;
@@ -16,7 +16,7 @@ mod userns;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-/// Anything slower hangs.
+/// A test case that takes longer than this is considered hung.
 const CASE_TIMEOUT: Duration = Duration::from_secs(120);
 
 fn main() -> ExitCode {

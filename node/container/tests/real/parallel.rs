@@ -1,4 +1,4 @@
-//! Many at once, and how fast one is.
+//! Tests of concurrent container starts and of start latency.
 
 use std::sync::Arc;
 use std::time::Instant;

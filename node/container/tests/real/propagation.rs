@@ -1,4 +1,4 @@
-//! Mounts that a container and its machine share, as storage drivers need them.
+//! Tests of bidirectional mount propagation, which CSI drivers need.
 
 use std::path::Path;
 use std::time::Duration;
@@ -34,7 +34,7 @@ async fn bidirectional_mounts_propagate_both_ways() {
         };
         spec.mounts.push(mount);
     }
-    // A machine's own mounts may be shared; these never are.
+    // The host's mounts may be shared, so create one that is always private.
     let private = fixture.directory.join("private");
     std::fs::create_dir_all(&private).expect("directory");
     mount_tmpfs(&private);
@@ -69,7 +69,7 @@ async fn bidirectional_mounts_propagate_both_ways() {
     let exit = fixture.runtime.wait("driver").await.expect("wait");
     assert_eq!(exit.exit_code, 0, "{:?}", fixture.log("driver"));
     assert_eq!(fixture.log("driver"), ["stdout F x"]);
-    // A driver may be replaced under the pods that use its volumes.
+    // The mount outlives the container, so a CSI driver can be replaced while pods use its volumes.
     assert!(shared.join("theirs/x").exists());
     let lazily = MntFlags::MNT_DETACH;
     for point in [shared.join("theirs"), shared.join("ours"), private] {

@@ -1,4 +1,4 @@
-//! Limits that change under running programs.
+//! Tests of in-place resize of running containers.
 
 use trireme_container::{ContainerError, Limits, Runtime};
 
@@ -51,7 +51,7 @@ async fn limits_change_without_a_restart() {
         (memory, quota, shares)
     };
     assert_eq!(read_limits(&own), expected(32, 1));
-    // A container never gets more than its pod has.
+    // Grow the pod first, because a container's limits must not exceed its pod's.
     let runtime = &fixture.runtime;
     runtime
         .resize_sandbox("grows", &limits(64, 2))
@@ -62,7 +62,7 @@ async fn limits_change_without_a_restart() {
         (expected(64, 2), expected(64, 2))
     );
     let class = format!("{}/pods/burstable", fixture.cgroup_root);
-    // With the stand's own pod, which has the kernel's 1024.
+    // This includes the fixture's own pod, which has the kernel default of 1024 shares.
     assert_eq!(read_cgroup("cpu", &class, "cpu.shares"), "3072");
     runtime.resize("grows", &limits(16, 1)).expect("less");
     runtime
@@ -79,7 +79,7 @@ async fn limits_change_without_a_restart() {
         state.expect("the container should still be running").trim(),
         "sleep"
     );
-    // Whoever comes after knows.
+    // A restarted agent sees the new limits.
     let next = Runtime::open(config(&fixture.directory, &fixture.cgroup_root))
         .await
         .expect("open");

@@ -1,4 +1,4 @@
-//! Pods whose users are not the host's.
+//! Tests of pods with user namespaces.
 
 use std::os::unix::fs::{MetadataExt, chown};
 use std::time::Duration;
@@ -20,7 +20,7 @@ cases![
     shared_pid_namespace_works_with_userns,
 ];
 
-/// Far from what anybody else may use here.
+/// First host ID of the mapping, chosen well above any IDs in use on the host.
 const FIRST_HOST_ID: u32 = 65_536 * 900;
 
 async fn sandbox(fixture: &Fixture, first: u32) -> PodSandbox {
@@ -75,7 +75,7 @@ async fn root_is_unprivileged_on_host() {
         status.contains(&format!("Uid:\t{FIRST_HOST_ID}\t{FIRST_HOST_ID}")),
         "{status}"
     );
-    // Another pod's are others.
+    // Another pod gets a different ID range.
     let other = self::sandbox(&fixture, FIRST_HOST_ID + 65_536).await;
     let (_, text) = fixture
         .run(&fixture.spec_in(&other, "other", &["/bin/cat", "/proc/self/gid_map"]))
@@ -87,7 +87,7 @@ async fn root_is_unprivileged_on_host() {
     fixture.finish().await;
 }
 
-/// What a volume and an image hold belongs to the same users inside and outside.
+/// Files in volumes and images have the same owner IDs inside and outside the container.
 async fn files_keep_their_owners() {
     if !supports_user_namespaces() {
         return;
@@ -126,7 +126,7 @@ async fn files_keep_their_owners() {
     );
     let owner = |path: std::path::PathBuf| std::fs::metadata(path).expect("file").uid();
     assert_eq!(owner(volume.join("new")), 0);
-    // What changed of the image lies there as the host knows the pod's users.
+    // Files in the upper layer are stored with the mapped host IDs.
     assert_eq!(
         owner(fixture.runtime.upper_dir("files").join("root/new")),
         FIRST_HOST_ID

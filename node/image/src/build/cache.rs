@@ -1,4 +1,4 @@
-//! What instructions made before: found by what they were, what they were done on, and with which files.
+//! Build cache, keyed by the instruction, its parent layers and its input files.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,14 +10,14 @@ use crate::digest;
 use crate::error::ImageError;
 use crate::store::Inner;
 
-/// Of an instruction on a certain state with certain content.
+/// Cache key: a digest of an instruction, its parent layers and its input files.
 #[derive(Debug, Clone)]
 pub(crate) struct Key(String);
 
 impl Key {
-    /// `what` is all that the result depends on.
+    /// Computes the key from `inputs`, which must include everything that the result depends on.
     pub fn of(inputs: &impl Serialize) -> Self {
-        // Strings and lists of them always have a form in JSON.
+        // Serializing strings and lists to JSON cannot fail.
         Key(digest::of(&serde_json::to_vec(inputs).unwrap_or_default()))
     }
 }
@@ -29,7 +29,8 @@ fn entry_path(store: &Inner, key: &Key) -> PathBuf {
         .join(key.0.trim_start_matches("sha256:"))
 }
 
-/// What was made, if all of it is still here; `Some(None)` where it was no layer.
+/// Returns the cached result if its layer and blob still exist. `Some(None)` means that the instruction produced no
+/// layer.
 pub(crate) fn find(store: &Inner, key: &Key) -> Option<Option<Layer>> {
     let bytes = fs::read(entry_path(store, key)).ok()?;
     let result: Option<Layer> = serde_json::from_slice(&bytes).ok()?;
@@ -51,7 +52,7 @@ pub(crate) fn insert(store: &Inner, key: &Key, result: &Option<Layer>) -> Result
         .map_err(|e| ImageError::io("write", &path, e))
 }
 
-/// Forgets what was made of layers that are not here any more.
+/// Removes cache entries that do not refer to an existing layer.
 pub(crate) fn sweep(store: &Inner) -> Result<(), ImageError> {
     let directory = store.root.join("cache");
     for entry in fs::read_dir(&directory).into_iter().flatten().flatten() {

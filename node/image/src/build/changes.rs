@@ -1,4 +1,4 @@
-//! What a program changed in its root, from the upper directory of its overlay to a layer's files.
+//! Computes the layer diff of a `RUN` command from its OverlayFS upper directory.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 use super::pack::{Content, Entry, Files};
 use super::root::{Root, is_opaque, is_whiteout};
 
-/// `below` is what the program's root showed before. Where something was `mounted` (paths relative to the root), the
-/// place for it was made and is none of the program's.
+/// Returns the files that the command changed. `below` is the rootfs before the command ran. Mount points in `mounted`
+/// (relative to the rootfs) were created by the runtime and are excluded.
 pub(crate) fn changes(upper: &Path, below: &Root, mounted: &[PathBuf]) -> Result<Files, String> {
     let mut reader = Reader {
         below,
@@ -29,7 +29,7 @@ struct Reader<'a> {
     below: &'a Root,
     mounted: &'a [PathBuf],
     files: Files,
-    /// Files with several names, by device and inode: the first name has the content.
+    /// The first path of each hard-linked file, by device and inode. Only that entry carries the content.
     links: BTreeMap<(u64, u64), PathBuf>,
 }
 
@@ -59,14 +59,14 @@ impl Reader<'_> {
             Some(found) => {
                 let old = Entry::of(&found.host_path, &found.metadata)?;
                 if has_mount_points && let Some(old) = &old {
-                    // Making a place in it changed its time.
+                    // Creating a mount point changed the directory's mtime, so restore it.
                     entry.modified_s = old.modified_s;
                 }
                 let same = old.is_some_and(|old| {
                     (old.mode, old.uid, old.gid, &old.xattrs)
                         == (entry.mode, entry.uid, entry.gid, &entry.xattrs)
                 });
-                // The overlay has it only because it looked into it.
+                // OverlayFS copied up the directory, but nothing in it changed.
                 if is_empty && same && !opaque {
                     return Ok(());
                 }
@@ -88,7 +88,7 @@ impl Reader<'_> {
         if is_mount_point && below.is_none() && metadata.len() == 0 {
             return Ok(());
         }
-        // Sockets are of programs that have ended.
+        // Skip sockets, which belong to processes that have exited.
         let Some(mut entry) = Entry::of(host_path, &metadata)? else {
             return Ok(());
         };
@@ -114,7 +114,7 @@ impl Reader<'_> {
     }
 }
 
-/// Some kernels are told to leave a file's content, or a directory's, where it was.
+/// Fails if OverlayFS left the content in a lower layer, as it does with `metacopy` or `redirect_dir` enabled.
 fn require_full_copy_up(host_path: &Path) -> io::Result<()> {
     for (attribute, parameter) in [
         ("trusted.overlay.metacopy", "metacopy"),
@@ -150,7 +150,7 @@ mod tests {
         write(base.join("var/full/x"), "x");
         write(upper.join("app/hello.sh"), "x");
         fs::hard_link(upper.join("app/hello.sh"), upper.join("app/same")).expect("link");
-        // Places of mounts, and directories that were only looked into.
+        // Mount points, and directories that were copied up without changes.
         write(upper.join("etc/resolv.conf"), "");
         fs::create_dir_all(upper.join("proc")).expect("directory");
         fs::create_dir_all(upper.join("var/full")).expect("directory");

@@ -1,4 +1,4 @@
-//! `COPY` and `ADD`: which files go where, by Docker's rules.
+//! `COPY` and `ADD`: source matching and destination resolution with Docker's semantics.
 
 use std::ffi::OsString;
 use std::fs;
@@ -10,13 +10,14 @@ use super::pack::{Content, Entry, Files};
 use super::root::{FileInfo, Root};
 use crate::dockerfile::pattern::{self, IgnoreRules};
 
-/// Of directories that nobody gave a time: the first that zip archives can hold, so that programs that pack them do not fail.
+/// Modification time of implicitly created directories: 1980-01-01, the earliest that ZIP supports, so that tools that
+/// zip them do not fail.
 pub(crate) const DEFAULT_MTIME: u64 = 315_532_800;
 
-/// Whose the copies are.
+/// Ownership of copied files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Owner {
-    /// As at the source: from other images.
+    /// Preserves the source's owner, as when copying from another image.
     Preserve,
     Set {
         uid: u32,
@@ -24,7 +25,7 @@ pub(crate) enum Owner {
     },
 }
 
-/// A layer's files as they come together, onto an image.
+/// Accumulates the files of a new layer on top of an image.
 pub(crate) struct Copier<'a> {
     pub onto: &'a Root,
     pub owner: Owner,
@@ -32,26 +33,27 @@ pub(crate) struct Copier<'a> {
     pub files: Files,
 }
 
-/// Where a `COPY` leads.
+/// The destination of a `COPY`.
 pub(crate) struct Target {
-    /// Relative to the root, links followed.
+    /// Path relative to the rootfs, with symlinks resolved.
     path: PathBuf,
-    /// What is copied goes into it, under its own name.
+    /// True if sources are copied into this directory under their own names.
     is_directory: bool,
 }
 
-/// A source that was found, under the name that it was asked for by.
+/// A matched source, with the name that it was referenced by.
 pub(crate) struct MatchedSource {
     pub name: OsString,
-    /// In its root, links followed.
+    /// Path within the source tree, with symlinks resolved.
     pub path: PathBuf,
     pub found: FileInfo,
 }
 
-/// Most paths that a pattern may match. Symbolic links to a parent directory multiply them with every `*/`.
+/// Maximum number of paths that a pattern may match. Symlinks to a parent directory multiply the matches with every
+/// `*/`.
 const MAX_MATCHES: usize = 200_000;
 
-/// What `source` stands for in `from`, which may be a pattern. What is ignored is not there.
+/// Returns the files in `from` that match `source`, which may be a glob. Files excluded by `.dockerignore` are skipped.
 pub(crate) fn match_sources(
     source: &str,
     from: &Root,
@@ -112,13 +114,14 @@ pub(crate) fn match_sources(
     Ok(matched)
 }
 
-/// A directory may hold what a later line of `.dockerignore` brings back.
+/// Returns true if `.dockerignore` excludes the path. A directory is kept if a `!` rule might re-include something in
+/// it.
 fn is_excluded(path: &Path, found: &FileInfo, ignored: &IgnoreRules) -> bool {
     ignored.excludes(&path.to_string_lossy())
         && !(found.metadata.is_dir() && ignored.has_exceptions())
 }
 
-/// The name in the same directory that differs in its case only: so it is written on other systems.
+/// Suggests a name in the same directory that differs only in case, a common mistake on case-insensitive file systems.
 fn suggest_name(source: &str, from: &Root) -> String {
     let path = Path::new(source.trim_matches('/'));
     let directory = path.parent().unwrap_or(Path::new(""));
@@ -136,7 +139,7 @@ fn suggest_name(source: &str, from: &Root) -> String {
 }
 
 impl Copier<'_> {
-    /// `several` things are copied: then it has to be a directory, and say so.
+    /// Resolves the destination. With `several` sources, it must be a directory and end with a slash.
     pub fn target(&self, text: &str, working_dir: &str, several: bool) -> Result<Target, String> {
         let has_directory_suffix =
             text.ends_with('/') || matches!(text, "." | "..") || text.ends_with("/.");
@@ -156,7 +159,7 @@ impl Copier<'_> {
         })
     }
 
-    /// Files under their names, directories by what they hold.
+    /// Copies a file, or the contents of a directory, to the destination.
     pub fn copy(
         &mut self,
         matched: &MatchedSource,
@@ -175,7 +178,7 @@ impl Copier<'_> {
         self.file(&matched.found, &path)
     }
 
-    /// What was in an archive.
+    /// Copies the contents of an extracted archive to the destination.
     pub fn unpacked(&mut self, archive: &Root, target: &Target) -> Result<(), String> {
         self.create_directories(&target.path)?;
         self.directory(
@@ -186,7 +189,7 @@ impl Copier<'_> {
         )
     }
 
-    /// A file that the Dockerfile holds itself.
+    /// Adds a file from a Dockerfile heredoc.
     pub fn text(&mut self, name: &str, text: String, target: &Target) -> Result<(), String> {
         let path = match target.is_directory {
             true => target.path.join(name),
@@ -218,7 +221,7 @@ impl Copier<'_> {
             }
             let destination = target.join(&name);
             if !found.metadata.is_dir() {
-                // Of a program that is at work in the folder.
+                // Skip sockets of processes that are running in the build context.
                 if !found.metadata.file_type().is_socket() {
                     self.file(&found, &destination)?;
                 }
@@ -232,11 +235,11 @@ impl Copier<'_> {
                         destination.display()
                     ));
                 }
-                // What the image has as a link to a directory, as /lib often is, stays one.
+                // Preserve an existing symlink to a directory, such as `/lib` in many images.
                 Some(_) if resolved.path != destination => {
                     self.create_directories(&resolved.path)?
                 }
-                // It will be there for what is brought back of it.
+                // An excluded directory is only created if a file in it is re-included.
                 _ if ignored.excludes(&path.to_string_lossy()) => {}
                 _ => self.file(&found, &destination)?,
             }
@@ -245,7 +248,7 @@ impl Copier<'_> {
         Ok(())
     }
 
-    /// Also a directory, without what it holds.
+    /// Copies one entry. For a directory, its contents are not copied.
     fn file(&mut self, found: &FileInfo, path: &Path) -> Result<(), String> {
         let display_path = found.host_path.display();
         let entry = Entry::of(&found.host_path, &found.metadata)
@@ -288,7 +291,7 @@ impl Copier<'_> {
         Ok(())
     }
 
-    /// The directories on the way to something, and `path` itself: as the image has them, or new.
+    /// Adds directory entries for `path` and its ancestors, keeping their metadata if they exist in the image.
     pub fn create_directories(&mut self, path: &Path) -> Result<(), String> {
         for directory in path.ancestors() {
             if self.files.get(directory).is_some_and(Entry::is_directory) {
@@ -313,7 +316,7 @@ impl Copier<'_> {
     }
 }
 
-/// Archives in packings that `ADD` does not know would be copied as they are, which nobody wants.
+/// Rejects xz and bzip2 archives, which `ADD` cannot extract here and would otherwise silently copy unchanged.
 pub(crate) fn reject_unsupported_compression(file: &Path) -> Result<(), String> {
     let message = |e: io::Error| format!("{}: {e}", file.display());
     let mut start = Vec::new();
@@ -330,7 +333,7 @@ pub(crate) fn reject_unsupported_compression(file: &Path) -> Result<(), String> 
     ))
 }
 
-/// Whether a file is an archive that `ADD` unpacks: by its content, whatever its name is.
+/// Returns true if the file is a tar archive that `ADD` extracts. Detection uses the content, not the file name.
 pub(crate) fn is_archive(file: &Path) -> io::Result<bool> {
     let plain = crate::layer::decompress(fs::File::open(file)?)?;
     let mut archive = tar::Archive::new(plain);
@@ -350,7 +353,7 @@ mod tests {
         image: Root,
     }
 
-    /// An image with /app, /bin/sh and /lib as a link, and a context for it.
+    /// Creates an image with `/app`, `/bin/sh` and a `/lib` symlink, and a build context.
     fn fixture() -> Fixture {
         let scratch = tempfile::tempdir().expect("directory");
         let write = |path: &str| {
@@ -421,7 +424,7 @@ mod tests {
             let seen = copy(sources, target, "**/*.log").expect(target);
             assert_eq!(seen, files, "{sources:?} {target}");
         }
-        // A rule that brings back, and one after it.
+        // A `!` rule re-includes `src`, and a later rule excludes part of it.
         let all = copy(&["."], "/", "*\n!src\nsrc/d").expect("copied");
         assert_eq!(all, ["src/c"]);
     }

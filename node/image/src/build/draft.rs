@@ -1,4 +1,4 @@
-//! An image on its way: its layers and its configuration as the instructions so far have made them.
+//! The image under construction: the layers and config produced by the instructions so far.
 
 use std::collections::BTreeMap;
 
@@ -9,27 +9,27 @@ use crate::config::architecture;
 use crate::dockerfile::{Command, InstructionKind};
 use crate::manifest::Descriptor;
 
-/// What runs a command that is written as a plain line, unless `SHELL` says otherwise.
+/// The default shell for shell-form commands, unless `SHELL` overrides it.
 const SHELL: [&str; 2] = ["/bin/sh", "-c"];
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Layer {
-    /// Of the plain archive.
+    /// Digest of the uncompressed tar archive.
     pub diff_id: String,
-    /// The packed one.
+    /// Descriptor of the compressed blob.
     pub packed: Descriptor,
-    /// The newest time that a file in it has.
+    /// The newest file modification time in the layer, in Unix seconds.
     pub newest_s: u64,
 }
 
 #[derive(Debug, Clone)]
 pub(crate) struct Draft {
-    /// The configuration as registries hold it. What the base's says beyond what is known here stays.
+    /// The OCI image config. Unknown fields of the base image are preserved.
     image_config: Map<String, Value>,
     pub layers: Vec<Layer>,
-    /// How many of them are the base image's.
+    /// Number of layers inherited from the base image.
     base_layers: usize,
-    /// `CMD` is of this Dockerfile, so that `ENTRYPOINT` does not take it away.
+    /// True if this Dockerfile set `CMD`, in which case `ENTRYPOINT` does not reset it.
     has_own_command: bool,
 }
 
@@ -46,7 +46,7 @@ impl Draft {
         }
     }
 
-    /// On an image that is there.
+    /// Starts a draft from an existing base image.
     pub fn from_base(config: &[u8], layers: Vec<Layer>) -> Result<Self, String> {
         let document: Map<String, Value> = serde_json::from_slice(config)
             .map_err(|e| format!("invalid base image config: {e}"))?;
@@ -63,7 +63,7 @@ impl Draft {
                     .to_owned(),
             );
         }
-        // A history of another length would tell the wrong layers' stories.
+        // Discard a history whose length does not match the layers, because its entries would describe the wrong ones.
         let history_layers = draft
             .history()
             .iter()
@@ -119,7 +119,7 @@ impl Draft {
         self.config().insert("WorkingDir".into(), path.into());
     }
 
-    /// As the list that runs it.
+    /// Returns a command's argv, wrapping a shell-form command in the current shell.
     pub fn command(&self, command: &Command) -> Vec<String> {
         match command {
             Command::Exec(list) => list.clone(),
@@ -134,7 +134,7 @@ impl Draft {
         }
     }
 
-    /// Adds what an instruction has made, and its words to the history.
+    /// Records an instruction in the history and appends its layer, if any.
     pub fn record(&mut self, text: &str, layer: Option<Layer>) {
         let mut entry = json!({"created_by": text});
         if layer.is_none() {
@@ -144,7 +144,8 @@ impl Draft {
         self.layers.extend(layer);
     }
 
-    /// Does what changes the configuration alone. `expand` puts the variables in that were known before.
+    /// Applies an instruction that only changes the image config. `expand` substitutes the variables that were defined
+    /// before it.
     pub fn configure(
         &mut self,
         kind: &InstructionKind,
@@ -248,7 +249,7 @@ impl Draft {
                 self.image_config
                     .insert("author".into(), name.as_str().into());
             }
-            // These change files, too.
+            // These instructions are handled by the stage builder.
             InstructionKind::From { .. }
             | InstructionKind::Arg(_)
             | InstructionKind::WorkDir(_)
@@ -258,8 +259,8 @@ impl Draft {
         Ok(())
     }
 
-    /// The configuration's document. Its time is that of the newest file that was added, so that the same input makes
-    /// the same image.
+    /// Serializes the image config. Its creation time is that of the newest added file, so that builds are
+    /// reproducible.
     pub fn finish(mut self) -> Vec<u8> {
         let newest = self.layers[self.base_layers..]
             .iter()
@@ -277,7 +278,7 @@ impl Draft {
     }
 }
 
-/// The member of that name, made where it is missing or something else.
+/// Returns the JSON object at `name`, creating it if it is missing or has another type.
 fn object<'a>(map: &'a mut Map<String, Value>, name: &str) -> &'a mut Map<String, Value> {
     let value = map.entry(name).or_insert_with(|| json!({}));
     if !value.is_object() {
@@ -300,7 +301,7 @@ fn array<'a>(map: &'a mut Map<String, Value>, name: &str) -> &'a mut Vec<Value> 
     }
 }
 
-/// `80`, `53/udp`, `8000-8010`: each as images write it.
+/// Parses an `EXPOSE` argument such as `80`, `53/udp` or `8000-8010` into `port/protocol` entries.
 fn ports(word: &str) -> Result<Vec<String>, String> {
     let invalid = || {
         format!("invalid port {word:?}; expected a container port such as 80, 53/udp or 8000-8010")

@@ -1,5 +1,5 @@
-//! Files to a layer's archive. The same files make the same bytes: entries are sorted, and nothing of this machine or
-//! moment is in them.
+//! Reproducible layer archives. The same files always yield the same bytes, because entries are sorted and contain
+//! nothing specific to the host or the build time.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -16,7 +16,7 @@ use tar::{EntryType, Header};
 use crate::blobs::GZIP_LEVEL;
 use crate::digest::{self, Hashing};
 
-/// The files of a layer by their paths, relative to the root. What a map's order is, the archive's is.
+/// The files of a layer, by path relative to the rootfs. The archive uses the map's order.
 pub(crate) type Files = BTreeMap<PathBuf, Entry>;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -26,36 +26,36 @@ pub(crate) struct Entry {
     pub uid: u32,
     pub gid: u32,
     pub modified_s: u64,
-    /// Extended attributes that belong to the file wherever it is.
+    /// Portable extended attributes: `user.*` and `security.capability`.
     pub xattrs: Vec<(String, Vec<u8>)>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Content {
     Directory {
-        /// What the layers below have in it is hidden.
+        /// True if the directory hides the contents of lower layers.
         opaque: bool,
     },
-    /// A file of this machine.
+    /// A regular file on the host.
     File {
         host_path: PathBuf,
         size: u64,
     },
     Text(Vec<u8>),
     Symlink(OsString),
-    /// To another path of the same layer.
+    /// A hard link to another path in the same layer.
     Link(PathBuf),
     Device {
         block: bool,
         number: u64,
     },
     Pipe,
-    /// A name of the layers below that is gone.
+    /// A whiteout, which deletes a path of the lower layers.
     Whiteout,
 }
 
 impl Entry {
-    /// As a file is on this machine; `None` for a socket, which no archive can hold.
+    /// Reads the entry for a file on the host. Returns `None` for a socket, which tar cannot store.
     pub fn of(host_path: &Path, metadata: &Metadata) -> io::Result<Option<Self>> {
         let kind = metadata.file_type();
         let content = if kind.is_dir() {
@@ -79,7 +79,7 @@ impl Entry {
         };
         let names: Vec<OsString> = match xattr::list(host_path) {
             Ok(names) => names.collect(),
-            // The disk that it is on has none.
+            // The file system does not support extended attributes.
             Err(e) if e.kind() == io::ErrorKind::Unsupported => Vec::new(),
             Err(e) => return Err(e),
         };
@@ -103,7 +103,7 @@ impl Entry {
         }))
     }
 
-    /// A directory that root makes.
+    /// Returns the entry for a root-owned directory with mode 0755.
     pub fn directory(modified_s: u64) -> Self {
         Entry {
             content: Content::Directory { opaque: false },
@@ -120,16 +120,16 @@ impl Entry {
     }
 }
 
-/// A layer in two forms.
+/// The digests of a packed layer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Packed {
-    /// Of the plain archive.
+    /// Digest of the uncompressed tar archive.
     pub diff_id: String,
-    /// Of the packed file.
+    /// Digest of the compressed blob.
     pub digest: String,
 }
 
-/// Digest of what the files are, their times left out: two checkouts of the same source are the same.
+/// Returns a digest of the files that ignores modification times, so that two checkouts of the same source match.
 pub(crate) fn digest_of(files: &Files) -> io::Result<String> {
     let mut all = Hashing::new(io::sink());
     for (path, entry) in files {
@@ -154,7 +154,7 @@ pub(crate) fn digest_of(files: &Files) -> io::Result<String> {
     Ok(all.digest())
 }
 
-/// Writes the layer to `target`. `latest_s`, where given, is the newest time that a file in it has.
+/// Writes the layer to `target` as a gzipped tar archive. Modification times are clamped to `max_mtime`, if set.
 pub(crate) fn pack(files: &Files, target: &Path, max_mtime: Option<u64>) -> io::Result<Packed> {
     let file = Hashing::new(BufWriter::new(File::create(target)?));
     let packed = GzEncoder::new(file, Compression::new(GZIP_LEVEL));
@@ -232,7 +232,7 @@ fn append<W: Write>(
         Content::File { host_path, size } => {
             header.set_entry_type(EntryType::Regular);
             header.set_size(*size);
-            // The archive has room for exactly this much.
+            // The tar header declares exactly this size.
             let mut content = Hashing::new(File::open(host_path)?.take(*size));
             archive.append_data(&mut header, path, &mut content)?;
             match content.bytes == *size {
@@ -245,7 +245,7 @@ fn append<W: Write>(
     }
 }
 
-/// The link's text as it is, where it fits into the entry itself.
+/// Appends a link entry. The target is written verbatim if it fits in the tar header.
 fn link<W: Write>(
     archive: &mut tar::Builder<W>,
     mut header: Header,
@@ -265,7 +265,7 @@ mod tests {
     use super::*;
     use crate::unpack::unpack;
 
-    /// What a layer is unpacked to, packed again, is the same layer.
+    /// Unpacking a layer and packing it again yields the same layer.
     #[test]
     fn pack_and_unpack_round_trip() {
         if !rustix::process::geteuid().is_root() {

@@ -1,5 +1,4 @@
-//! A tree of files as a program in it would see it: an image's layers together, or the one directory of a context.
-//! Nothing is mounted for it.
+//! Read-only view of a file tree, without mounting it: an image's merged layers, or a build context directory.
 
 use std::collections::VecDeque;
 use std::collections::btree_map::{BTreeMap, Entry};
@@ -9,37 +8,38 @@ use std::io;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Component, Path, PathBuf};
 
-/// As many links on the way to a file as the kernel follows.
+/// Maximum number of symlinks followed in one path, the same as in the kernel.
 const MAX_SYMLINKS: u32 = 40;
 
 #[derive(Debug, Clone)]
 pub(crate) struct Root {
-    /// The base first.
+    /// Layer directories, base layer first.
     layers: Vec<PathBuf>,
-    /// Whether what leads out is refused; otherwise the root is where `..` and absolute links end, as in a container.
+    /// If true, paths that escape the root are rejected. Otherwise `..` and absolute symlinks stop at the root, as in a
+    /// container.
     reject_escapes: bool,
 }
 
-/// What is at a path, and where on this machine.
+/// A file in the tree: its host path and metadata.
 #[derive(Debug, Clone)]
 pub(crate) struct FileInfo {
     pub host_path: PathBuf,
     pub metadata: Metadata,
 }
 
-/// What a path comes to when links are followed.
+/// The result of resolving a path's symlinks.
 #[derive(Debug)]
 pub(crate) struct Resolved {
-    /// Relative to the root, without links.
+    /// Path relative to the root, without symlinks.
     pub path: PathBuf,
     pub found: Option<FileInfo>,
 }
 
-/// What one layer says of a path.
+/// The result of looking up a path in one layer.
 enum LayerLookup {
     Present {
         found: FileInfo,
-        /// Nothing below this layer shows there.
+        /// True if this layer hides the path in all lower layers.
         last: bool,
     },
     Absent {
@@ -92,7 +92,7 @@ impl Root {
         })
     }
 
-    /// What is at exactly this path, which has no links on its way.
+    /// Looks up `path` without following symlinks. Its parent components must not be symlinks.
     pub fn lookup(&self, path: &Path) -> io::Result<Option<FileInfo>> {
         for layer in self.layers.iter().rev() {
             match Self::lookup_in_layer(layer, path)? {
@@ -104,7 +104,7 @@ impl Root {
         Ok(None)
     }
 
-    /// What a directory holds, by name.
+    /// Returns the sorted entry names of a directory.
     pub fn list(&self, path: &Path) -> io::Result<Vec<OsString>> {
         let mut names: BTreeMap<OsString, bool> = BTreeMap::new();
         for layer in self.layers.iter().rev() {
@@ -129,7 +129,8 @@ impl Root {
         Ok(present.map(|(name, _)| name).collect())
     }
 
-    /// Follows links, the last one, too; what is missing on the way is taken for directories to be made.
+    /// Resolves all symlinks, including the last component. Missing components are treated as directories that will be
+    /// created.
     pub fn resolve(&self, path: &Path) -> Result<Resolved, String> {
         let io_error = |e: io::Error| format!("/{}: {e}", path.display());
         let escape_error = |what: &Path| {
@@ -189,7 +190,7 @@ impl Root {
     }
 }
 
-/// Names and `..`.
+/// Splits a path into its normal and `..` components.
 fn parts(path: &Path) -> VecDeque<OsString> {
     path.components()
         .filter(|part| matches!(part, Component::Normal(_) | Component::ParentDir))
@@ -197,7 +198,7 @@ fn parts(path: &Path) -> VecDeque<OsString> {
         .collect()
 }
 
-/// As an overlay has it: a device of no number.
+/// Returns true for an OverlayFS whiteout, which is a character device with number 0/0.
 pub(crate) fn is_whiteout(metadata: &Metadata) -> bool {
     metadata.file_type().is_char_device() && metadata.rdev() == 0
 }

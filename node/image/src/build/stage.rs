@@ -1,4 +1,4 @@
-//! One stage of a build: each instruction done on what those before it have made.
+//! Executes one build stage, applying each instruction to the result of the previous ones.
 
 use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
@@ -15,7 +15,7 @@ use crate::dockerfile::{Command, CopyArgs, Instruction, InstructionKind, Source,
 use crate::store::Inner;
 use crate::user::{ResolvedUser, resolve_user};
 
-/// Every `RUN` gets these of the command line without an `ARG`, and nothing depends on them.
+/// Predefined proxy build arguments. They are passed to every `RUN` without an `ARG` and are not part of the cache key.
 const PROXY_ARGS: [&str; 5] = [
     "HTTP_PROXY",
     "HTTPS_PROXY",
@@ -24,7 +24,7 @@ const PROXY_ARGS: [&str; 5] = [
     "ALL_PROXY",
 ];
 
-/// Whether a `--build-arg` means something without an `ARG` of its name.
+/// Returns true if a `--build-arg` takes effect without a matching `ARG`.
 pub(super) fn is_predefined_arg(name: &str) -> bool {
     PROXY_ARGS.contains(&name.to_uppercase().as_str()) || name == "SOURCE_DATE_EPOCH"
 }
@@ -42,14 +42,14 @@ impl StageBuilder {
         }
     }
 
-    /// What `$NAME` is here: `ENV` counts more than `ARG`.
+    /// Returns the variables for substitution. `ENV` takes precedence over `ARG`.
     fn variables(&self) -> BTreeMap<String, String> {
         let mut vars = self.arguments.clone();
         vars.extend(self.draft.environment());
         vars
     }
 
-    /// Answers whether it was done before.
+    /// Executes an instruction. Returns true if the result came from the build cache.
     pub async fn execute(
         &mut self,
         builder: &mut Builder<'_>,
@@ -90,7 +90,7 @@ impl StageBuilder {
             .map_err(|e| e.to_string())
     }
 
-    /// Digests of what is there so far.
+    /// Returns the diff IDs of the layers so far.
     fn parent(&self) -> Vec<String> {
         self.draft
             .layers
@@ -270,7 +270,7 @@ impl StageBuilder {
             target: expand(&copying.target)?,
             working_dir: self.draft.working_dir().to_owned(),
         };
-        // Read before anything is known of it: the content is a part of the key.
+        // Read the files before the cache lookup, because their content is part of the key.
         let (files, digest, scratch) = run_blocking(move || {
             let (files, scratch) = job.files()?;
             let digest = pack::digest_of(&files)
@@ -287,12 +287,12 @@ impl StageBuilder {
             }
         };
         let layered = self.layer(builder, key, instruction_text, files).await;
-        // Until here the layer was made of what lies in there.
+        // The extracted archives had to exist until the layer was written.
         drop(scratch);
         layered
     }
 
-    /// `--chown`: a number alone is the group's, too.
+    /// Parses `--chown`. A lone numeric UID is also used as the GID.
     fn owner(&self, builder: &Builder<'_>, text: &str) -> Result<Owner, String> {
         let user = resolve_user(&builder.directories(&self.draft), text)
             .map_err(|e| format!("--chown={text}: {e}"))?;
@@ -310,7 +310,7 @@ impl StageBuilder {
             .flatten()
     }
 
-    /// The layer of this key, made of what `files` answers where there is none yet. Answers whether there was.
+    /// Appends the cached layer for `key`, or builds it from the result of `files`. Returns true on a cache hit.
     async fn layer(
         &mut self,
         builder: &Builder<'_>,
@@ -338,7 +338,8 @@ impl StageBuilder {
     }
 }
 
-/// Packs the files, and unpacks them where layers are: what containers see is what others will pull.
+/// Packs the files into a blob and unpacks it into the layer store, so that local containers see exactly what other
+/// nodes will pull.
 fn store_layer(store: &Inner, files: &Files, max_mtime: Option<u64>) -> Result<Layer, String> {
     let packed = store.layers.temporary("packed");
     let layer = pack::pack(files, &packed, max_mtime)
@@ -371,14 +372,14 @@ fn store_layer(store: &Inner, files: &Files, max_mtime: Option<u64>) -> Result<L
     })
 }
 
-/// A `COPY` with everything that it needs, for a thread of its own.
+/// A self-contained `COPY` or `ADD` operation that can run on a blocking thread.
 struct CopyJob {
     store: Arc<Inner>,
     from: Root,
     ignored: Arc<IgnoreRules>,
     onto: Root,
     owner: Owner,
-    /// Of what comes out of archives.
+    /// Owner of files extracted from archives.
     unpacked_owner: Owner,
     mode: Option<u32>,
     unpacks: bool,
@@ -387,13 +388,13 @@ struct CopyJob {
     working_dir: String,
 }
 
-/// Archives that were unpacked: they go with this.
+/// Directories of extracted archives, removed on drop.
 struct Scratch(Vec<PathBuf>);
 
 impl Drop for Scratch {
     fn drop(&mut self) {
         for directory in &self.0 {
-            // What stays is taken away by the next start.
+            // Any leftovers are removed at the next startup.
             let _ = std::fs::remove_dir_all(directory);
         }
     }
@@ -451,7 +452,7 @@ impl CopyJob {
     }
 }
 
-/// Without `.` and `..`.
+/// Normalizes an absolute path by resolving `.` and `..` lexically.
 fn clean(path: &Path) -> PathBuf {
     let mut out = PathBuf::from("/");
     for part in path.components() {
@@ -464,7 +465,7 @@ fn clean(path: &Path) -> PathBuf {
     out
 }
 
-/// On a thread of its own, so that signals are heard meanwhile.
+/// Runs `work` on a blocking thread, so that signals are still handled.
 async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, String> + Send + 'static,
 ) -> Result<T, String> {

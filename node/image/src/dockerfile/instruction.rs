@@ -1,4 +1,4 @@
-//! What each instruction asks for.
+//! Parses individual Dockerfile instructions.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use super::{DockerfileError, words};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Instruction {
     pub line: usize,
-    /// As it is written, on one line: for people, and for the image's history.
+    /// The instruction's source text on a single line, for progress output and the image history.
     pub text: String,
     pub kind: InstructionKind,
 }
@@ -19,7 +19,7 @@ impl Instruction {
     }
 }
 
-/// Variables are still in the words: their values are known when it is done.
+/// An instruction and its arguments. Variables are not expanded until it is executed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum InstructionKind {
     From {
@@ -39,7 +39,7 @@ pub(crate) enum InstructionKind {
     Cmd(Command),
     EntryPoint(Command),
     Shell(Vec<String>),
-    /// `None` for `NONE`, which takes the base image's away.
+    /// `None` represents `HEALTHCHECK NONE`, which disables the base image's health check.
     HealthCheck(Option<HealthCheckArgs>),
     Copy(CopyArgs),
     Maintainer(String),
@@ -47,7 +47,7 @@ pub(crate) enum InstructionKind {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Command {
-    /// For the image's shell.
+    /// Shell form, run by the image's shell.
     Shell(String),
     Exec(Vec<String>),
 }
@@ -55,16 +55,16 @@ pub(crate) enum Command {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct HealthCheckArgs {
     pub command: Command,
-    /// Docker's names of the fields, and nanoseconds.
+    /// Durations in nanoseconds, keyed by Docker's config field names.
     pub times_ns: Vec<(&'static str, i64)>,
     pub retries: Option<i64>,
 }
 
-/// `COPY`, or `ADD`, which also unpacks.
+/// Arguments of `COPY`, or of `ADD`, which also extracts archives.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct CopyArgs {
     pub unpacks: bool,
-    /// A stage or an image in the place of the context.
+    /// `--from`: the stage or image to copy from instead of the build context.
     pub from: Option<String>,
     pub owner: Option<String>,
     pub mode: Option<u32>,
@@ -75,11 +75,11 @@ pub(crate) struct CopyArgs {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Source {
     Path(String),
-    /// A heredoc: a file that the Dockerfile holds itself.
+    /// A heredoc: file content embedded in the Dockerfile.
     Text {
         name: String,
         content: String,
-        /// Variables in it are put in.
+        /// True if variables in the content are expanded.
         expands: bool,
     },
 }
@@ -143,9 +143,9 @@ fn unknown_instruction_message(keyword: &str) -> String {
     }
 }
 
-/// Of Levenshtein, where two letters that have changed places count once, too.
+/// Returns the Damerau-Levenshtein distance, in which a transposition of adjacent letters counts as one edit.
 fn edit_distance(left: &str, right: &str) -> usize {
-    // More letters than this are no typing error.
+    // Anything longer is not a typo of a keyword.
     const MAX_LETTERS: usize = 20;
     let left: Vec<char> = left.chars().take(MAX_LETTERS).collect();
     let right: Vec<char> = right.chars().collect();
@@ -194,7 +194,7 @@ fn parse_kind(line: &Line, escape: char) -> Result<InstructionKind, String> {
             InstructionKind::Env(pairs)
         }
         "LABEL" => InstructionKind::Label(pairs(rest, escape)?),
-        // Spaces belong to it, as Docker has it.
+        // As in Docker, spaces are part of the path.
         "WORKDIR" => InstructionKind::WorkDir(rest.to_owned()),
         "USER" => InstructionKind::User(one("user")?),
         "STOPSIGNAL" => InstructionKind::StopSignal(one("signal")?),
@@ -228,7 +228,7 @@ fn parse_kind(line: &Line, escape: char) -> Result<InstructionKind, String> {
 
 fn variable(name: &str) -> Result<String, String> {
     let begins = name.starts_with(|it: char| it.is_ascii_alphabetic() || it == '_');
-    // Docker takes dots and dashes, which some programs' settings have.
+    // Docker allows dots and dashes, which some applications use in their settings.
     match begins
         && name
             .chars()
@@ -239,7 +239,7 @@ fn variable(name: &str) -> Result<String, String> {
     }
 }
 
-/// Options (`--name=value`) and what follows them.
+/// Parses leading `--name=value` flags and returns them with the remaining text.
 fn flags<'a>(rest: &'a str, known: &[&str]) -> Result<(BTreeMap<String, String>, &'a str), String> {
     let mut found = BTreeMap::new();
     let mut rest = rest;
@@ -294,7 +294,7 @@ fn from(rest: &str, escape: char) -> Result<InstructionKind, String> {
     })
 }
 
-/// `NAME=value …`, or the old `NAME the whole rest`. Values keep their quotes.
+/// Parses `NAME=value ...` pairs or the legacy `NAME rest of line` form. Values keep their quotes.
 fn pairs(rest: &str, escape: char) -> Result<Vec<(String, String)>, String> {
     let words = words::split(rest, escape);
     let first = words.first().map(String::as_str).unwrap_or_default();
@@ -316,15 +316,15 @@ fn pairs(rest: &str, escape: char) -> Result<Vec<(String, String)>, String> {
         .collect()
 }
 
-/// The list that a text is in JSON; `None` where it is none. What looks like a list and is not would run as a
-/// program of that name.
+/// Parses the exec form, a JSON array. Returns `None` for shell form. A malformed array is an error, because it would
+/// otherwise run as a command with that name.
 fn json(text: &str) -> Result<Option<Vec<String>>, String> {
     let Some(inner) = text.strip_prefix('[') else {
         return Ok(None);
     };
     match serde_json::from_str::<Vec<String>>(text) {
         Ok(list) => Ok(Some(list)),
-        // The shell's own `[`.
+        // This is the shell's `[` test command.
         Err(_) if inner.starts_with(char::is_whitespace) => Ok(None),
         Err(_) if text.contains(['“', '”', '„', '‘', '’', '«', '»']) => Err(format!(
             "{text} contains typographic quotes; replace them with \""
@@ -356,7 +356,7 @@ fn run(line: &Line, escape: char) -> Result<Command, String> {
             command => Ok(command),
         };
     };
-    // Nothing but a heredoc is a script; beside a command it is the shell's own.
+    // A lone heredoc is the script to run. Heredocs next to a command are passed to the shell.
     if words::split(rest, escape).len() == 1 {
         if first.content.starts_with("#!") {
             let program = first.content.lines().next().unwrap_or_default();
@@ -415,7 +415,7 @@ fn health(rest: &str) -> Result<Option<HealthCheckArgs>, String> {
     }))
 }
 
-/// As Go writes them: `1h2m3.5s`, `100ms`.
+/// Parses a Go duration such as `1h2m3.5s` or `100ms` into nanoseconds.
 fn duration_ns(text: &str) -> Option<i64> {
     let mut rest = text;
     let mut total = 0.0;

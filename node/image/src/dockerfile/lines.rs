@@ -1,15 +1,15 @@
-//! From lines to instructions: comments, continuations, heredocs.
+//! Splits a Dockerfile into logical lines, handling comments, line continuations and heredocs.
 
 use super::{DockerfileError, words};
 
-/// One instruction as it is written.
+/// A logical line: the unparsed text of one instruction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Line {
-    /// Where it begins.
+    /// Number of the line on which the instruction starts.
     pub number: usize,
-    /// In capitals.
+    /// The instruction keyword, in upper case.
     pub keyword: String,
-    /// What follows, continuations joined, without space at either end.
+    /// The text after the keyword, trimmed and with continuations joined.
     pub rest: String,
     pub heredocs: Vec<Heredoc>,
 }
@@ -17,14 +17,14 @@ pub(super) struct Line {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Heredoc {
     pub name: String,
-    /// `<<"EOF"`: taken as it is.
+    /// True for `<<"EOF"`, whose content is not expanded.
     pub quoted: bool,
-    /// `<<-EOF`: without the tabs that its lines begin with.
+    /// True for `<<-EOF`, which strips leading tabs from each line.
     pub indented: bool,
     pub content: String,
 }
 
-/// The character that `# escape=` names, and every instruction.
+/// Returns the escape character and the logical lines.
 pub(super) fn logical_lines(text: &str) -> Result<(char, Vec<Line>), DockerfileError> {
     let escape = directives(text)?;
     let mut found = Vec::new();
@@ -38,7 +38,7 @@ pub(super) fn logical_lines(text: &str) -> Result<(char, Vec<Line>), DockerfileE
         }
         let mut whole = String::new();
         let mut next = Some(first.trim_start());
-        // Comments and empty lines within an instruction do not end it.
+        // Comments and empty lines inside a continued instruction do not end it.
         while let Some(line) = next {
             match continued(line, escape) {
                 Some(part) => whole.push_str(part),
@@ -52,7 +52,7 @@ pub(super) fn logical_lines(text: &str) -> Result<(char, Vec<Line>), DockerfileE
                 .map(|(_, line)| line)
                 .find(|line| !is_skipped(line));
         }
-        // Slides and word processors put no-break spaces into what is copied from them.
+        // Text copied from slides or word processors often contains non-breaking spaces.
         let whole = whole.replace('\u{a0}', " ");
         let whole = whole.trim();
         let (keyword, rest) = whole.split_once(char::is_whitespace).unwrap_or((whole, ""));
@@ -104,7 +104,8 @@ fn is_skipped(line: &str) -> bool {
     line.is_empty() || line.starts_with('#')
 }
 
-/// `# escape=` among the comments that a file begins with; others (`syntax`, `check`) say nothing to us.
+/// Returns the escape character from the `# escape=` parser directive. Other directives (`syntax`, `check`) are
+/// ignored.
 fn directives(text: &str) -> Result<char, DockerfileError> {
     for (index, line) in text.lines().enumerate() {
         let Some((name, value)) = line
@@ -132,13 +133,14 @@ fn directives(text: &str) -> Result<char, DockerfileError> {
     Ok('\\')
 }
 
-/// The line without the escape at its end, if the next one goes on. Two of them are one that is meant.
+/// If the line ends with a continuation, returns it without the escape character. A doubled escape character is a
+/// literal.
 fn continued(line: &str, escape: char) -> Option<&str> {
     let part = line.trim_end().strip_suffix(escape)?;
     (!part.ends_with(escape)).then_some(part)
 }
 
-/// `<<EOF`, `<<-EOF`, `<<"EOF"`, maybe with a descriptor's number before.
+/// Parses a heredoc marker: `<<EOF`, `<<-EOF` or `<<"EOF"`, optionally preceded by a file descriptor number.
 fn parse_heredoc_marker(word: &str) -> Option<Heredoc> {
     let rest = word.trim_start_matches(|it: char| it.is_ascii_digit());
     let rest = rest.strip_prefix("<<")?;

@@ -1,20 +1,20 @@
-//! Patterns for names: `*`, `?`, `[a-z]`, and `**` for any directories. They become regular expressions, which take
-//! linear time whatever the pattern is.
+//! Glob patterns (`*`, `?`, `[a-z]`, and `**` for any number of directories) and `.dockerignore` rules. They are
+//! compiled to regular expressions, so matching takes linear time for any pattern.
 
 use regex::Regex;
 
-/// Longest pattern: Linux's longest path.
+/// Maximum pattern length, equal to Linux's `PATH_MAX`.
 pub(super) const MAX_PATTERN_BYTES: usize = 4096;
 
-/// Most rules in a `.dockerignore`: each is compiled, and tried on every file of the context.
+/// Maximum number of rules in a `.dockerignore`. Each is compiled and matched against every file in the build context.
 pub(super) const MAX_IGNORE_RULES: usize = 10_000;
 
-/// Whether a word of `COPY` or `ADD` stands for several files.
+/// Returns true if a `COPY` or `ADD` source is a glob.
 pub(crate) fn has_wildcards(text: &str) -> bool {
     text.contains(['*', '?', '['])
 }
 
-/// A pattern of one name, without slashes.
+/// Compiles a glob for a single path component.
 pub(crate) fn name(pattern: &str) -> Result<Regex, String> {
     compile(&format!("^{}$", expression(pattern, "[^/]")?), pattern)
 }
@@ -24,7 +24,7 @@ fn compile(expression: &str, pattern: &str) -> Result<Regex, String> {
         .map_err(|_| format!("invalid glob pattern {pattern:?}"))
 }
 
-/// `any` is what `*` and `?` stand for.
+/// Translates a glob to a regular expression. `any` is the character class that `*` and `?` match.
 fn expression(pattern: &str, any: &str) -> Result<String, String> {
     if pattern.len() > MAX_PATTERN_BYTES {
         return Err(format!(
@@ -40,7 +40,7 @@ fn expression(pattern: &str, any: &str) -> Result<String, String> {
         match character {
             '*' if characters.peek() == Some(&'*') => {
                 characters.next();
-                // `**/` may also be no directory at all.
+                // `**/` also matches zero directories.
                 if characters.peek() == Some(&'/') {
                     characters.next();
                     out.push_str("(?:.*/)?");
@@ -55,7 +55,7 @@ fn expression(pattern: &str, any: &str) -> Result<String, String> {
             '?' => out.push_str(any),
             '[' => {
                 let rest: String = characters.clone().collect();
-                // The first character of a set may be its bracket.
+                // The first character of a class may be a literal `]`.
                 let begin = usize::from(rest.starts_with('^') || rest.starts_with('!'));
                 let first = rest[begin..].chars().next().map_or(0, char::len_utf8);
                 let Some(end) = rest[begin + first..].find(']').map(|at| at + begin + first) else {
@@ -84,7 +84,7 @@ fn expression(pattern: &str, any: &str) -> Result<String, String> {
     Ok(out)
 }
 
-/// `${value#pattern}` and its sisters: without what matches at the beginning, or the end.
+/// Implements `${value#pattern}`, `##`, `%` and `%%`, which remove a matching prefix or suffix.
 pub(super) fn strip(
     value: &str,
     pattern: &str,
@@ -92,7 +92,7 @@ pub(super) fn strip(
     longest: bool,
 ) -> Result<String, String> {
     let part = expression(pattern, ".")?;
-    // One search instead of one for each possible cut. `(?U)` makes wildcards match as little as they can.
+    // Use one search instead of trying every split position. `(?U)` makes wildcards non-greedy.
     let search = match (beginning, longest) {
         (true, true) => format!("^({part})"),
         (true, false) => format!("(?U)^({part})"),
@@ -107,7 +107,8 @@ pub(super) fn strip(
     })
 }
 
-/// `${value/pattern/other}`, and with two slashes for every match. `reserve` can reject each insertion by its size.
+/// Implements `${value/pattern/other}` and, with `all`, `${value//pattern/other}`. `reserve` can reject each insertion
+/// based on its size.
 pub(super) fn replace(
     value: &str,
     pattern: &str,
@@ -129,15 +130,15 @@ pub(super) fn replace(
     Ok(replaced + &value[copied..])
 }
 
-/// What a `.dockerignore` leaves out of the context.
+/// The rules of a `.dockerignore` file.
 #[derive(Debug, Default)]
 pub(crate) struct IgnoreRules {
-    /// In their order: the last that matches decides. True for those with a `!`, which bring back.
+    /// Rules in file order, where the last match wins. The flag is true for `!` rules, which re-include paths.
     rules: Vec<(bool, Regex)>,
 }
 
 impl IgnoreRules {
-    /// Errors name the line.
+    /// Parses a `.dockerignore` file. Errors include the line number.
     pub fn parse(bytes: &[u8]) -> Result<Self, super::DockerfileError> {
         let text = super::text::decode(bytes)?;
         let mut rules = Vec::new();
@@ -162,7 +163,7 @@ impl IgnoreRules {
                 return Err(super::DockerfileError::new(index + 1, message));
             }
             let pattern = parts.join("/");
-            // What a directory is, all below it is, too.
+            // A rule that matches a directory also matches everything in it.
             let rule = expression(&pattern, "[^/]")
                 .and_then(|it| compile(&format!("^{it}(?:/.*)?$"), &pattern))
                 .map_err(|message| super::DockerfileError::new(index + 1, message))?;
@@ -171,7 +172,7 @@ impl IgnoreRules {
         Ok(IgnoreRules { rules })
     }
 
-    /// `path` is relative to the context, with slashes.
+    /// Returns true if `path`, which is slash-separated and relative to the build context, is excluded.
     pub fn excludes(&self, path: &str) -> bool {
         let decisive = self
             .rules
@@ -181,7 +182,7 @@ impl IgnoreRules {
         decisive.is_some_and(|(is_exception, _)| !is_exception)
     }
 
-    /// Whether something below a directory that is left out may be brought back.
+    /// Returns true if there are `!` rules, which may re-include files in an excluded directory.
     pub fn has_exceptions(&self) -> bool {
         self.rules.iter().any(|(is_exception, _)| *is_exception)
     }

@@ -1,3 +1,5 @@
+//! Tests of the Dockerfile parser, variable expansion and `.dockerignore` rules.
+
 use proptest::prelude::*;
 
 use super::*;
@@ -272,7 +274,7 @@ proptest! {
             Err(mistake) => prop_assert!(mistake.line <= text.matches('\n').count() + 1),
         }
         for line in &lines {
-            // No word of it is an endless one.
+            // Expansion and pattern compilation must terminate without panicking.
             let _ = words::expand(line, '\\', &|name| Some(name.repeat(2)));
             let _ = pattern::name(line);
             let _ = pattern::IgnoreRules::parse(line.as_bytes());

@@ -1,11 +1,11 @@
-//! Text, however it was saved: with a byte-order mark, in UTF-16, with the line ends of Windows or of old Macs.
+//! Decodes Dockerfile text, handling byte order marks, UTF-16, and CRLF or CR line endings.
 
 use super::DockerfileError;
 
-/// Larger files than this are no Dockerfiles.
+/// Maximum size of a Dockerfile.
 const MAX_BYTES: usize = 4 * 1024 * 1024;
 
-/// The text with `\n` at the ends of its lines.
+/// Decodes the bytes and normalizes line endings to LF.
 pub(super) fn decode(bytes: &[u8]) -> Result<String, DockerfileError> {
     if bytes.len() > MAX_BYTES {
         return Err(DockerfileError::new(
@@ -26,7 +26,7 @@ pub(super) fn decode(bytes: &[u8]) -> Result<String, DockerfileError> {
         [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes)?,
         [0xfe, 0xff, rest @ ..] => decode_utf16(rest, u16::from_be_bytes)?,
         [0xef, 0xbb, 0xbf, rest @ ..] => decode_utf8(rest)?,
-        // Without a mark: what begins with a letter shows which half of it comes first.
+        // Without a BOM, detect the UTF-16 byte order from the position of the zero byte in the first ASCII character.
         [letter, 0, ..] if *letter != 0 => decode_utf16(bytes, u16::from_le_bytes)?,
         [0, letter, ..] if *letter != 0 => decode_utf16(bytes, u16::from_be_bytes)?,
         _ => decode_utf8(bytes)?,
@@ -44,7 +44,7 @@ pub(super) fn decode(bytes: &[u8]) -> Result<String, DockerfileError> {
 fn decode_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, DockerfileError> {
     let units = bytes.chunks(2).map(|pair| match pair {
         [one, other] => unit([*one, *other]),
-        // Half a character, which no text ends with.
+        // Map a trailing odd byte to a lone surrogate, so that decoding fails.
         _ => 0xd800,
     });
     let mut text = String::new();
@@ -60,7 +60,7 @@ fn decode_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, Docker
     Ok(text)
 }
 
-/// What is not UTF-8 is refused, but for comments: there it harms nothing.
+/// Decodes UTF-8. Invalid bytes are rejected, except in comments, where they are harmless.
 fn decode_utf8(bytes: &[u8]) -> Result<String, DockerfileError> {
     if let Ok(text) = std::str::from_utf8(bytes) {
         return Ok(text.to_owned());

@@ -1,15 +1,15 @@
-//! Words as Docker reads them: quotes, escapes, and variables in the forms of a shell.
+//! Word splitting and variable expansion with Docker's shell-like rules for quotes, escapes and `${...}`.
 
 use super::pattern;
 
-/// Values within values (`${a:-${b:-c}}`) deeper than anybody writes; each costs stack.
+/// Maximum nesting of expansions such as `${a:-${b:-c}}`. It bounds stack use and is far above real usage.
 const MAX_DEPTH: usize = 50;
 
-/// Most bytes that variables may add to one word or heredoc: Linux's limit on one environment variable or argument.
-/// Each `ENV a=$a$a` doubles a value otherwise.
+/// Maximum bytes that variables may add to one word or heredoc, equal to Linux's limit on one environment variable or
+/// argument. Without it, each `ENV a=$a$a` would double a value without bound.
 pub(super) const MAX_EXPANDED_BYTES: usize = 128 * 1024;
 
-/// Parts a text at its spaces; quotes and escapes stay as they are written.
+/// Splits `text` at unquoted whitespace, preserving quotes and escapes.
 pub(crate) fn split(text: &str, escape: char) -> Vec<String> {
     let mut words = Vec::new();
     let mut word = String::new();
@@ -37,7 +37,7 @@ pub(crate) fn split(text: &str, escape: char) -> Vec<String> {
     words
 }
 
-/// The word without its quotes and escapes, with the values of its variables. `value` answers those that are set.
+/// Removes quotes and escapes from `word` and expands its variables. `value` looks up a variable.
 pub(crate) fn expand(
     word: &str,
     escape: char,
@@ -48,7 +48,7 @@ pub(crate) fn expand(
     reader.until(None)
 }
 
-/// The same for the text of a heredoc, in which quotes are nothing special.
+/// Expands variables in the text of a heredoc, where quotes have no special meaning.
 pub(crate) fn expand_text(
     text: &str,
     escape: char,
@@ -105,7 +105,7 @@ impl<'a> Reader<'a> {
         Some(character)
     }
 
-    /// Up to the character `end` outside of quotes, which is taken, too; to the end of the word for `None`.
+    /// Reads up to and including the unquoted character `end`, or to the end of the word if `end` is `None`.
     fn until(&mut self, end: Option<char>) -> Result<String, String> {
         self.depth += 1;
         if self.depth > MAX_DEPTH {
@@ -130,7 +130,7 @@ impl<'a> Reader<'a> {
                 Some('$') => text.push_str(&self.variable()?),
                 Some(character) if character == self.escape => match self.next() {
                     Some(character) => text.push(character),
-                    // Nothing follows that it could be for.
+                    // A trailing escape character is literal.
                     None => text.push(character),
                 },
                 Some(character) => text.push(character),
@@ -184,7 +184,7 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    /// After the `$`.
+    /// Expands a variable reference whose `$` has been consumed.
     fn variable(&mut self) -> Result<String, String> {
         if self.peek() != Some('{') {
             let name = self.name();
@@ -203,7 +203,7 @@ impl<'a> Reader<'a> {
         if colon {
             self.at += 1;
         }
-        // With a colon, an empty value counts as none.
+        // With a colon, an empty value is treated as unset.
         let set = value.clone().filter(|value| !colon || !value.is_empty());
         let value = value.unwrap_or_default();
         match self.next() {
@@ -246,7 +246,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// `old/new}`; without a slash, `new` is empty.
+    /// Parses `old/new}`. Without a slash, `new` is empty.
     fn replacement(&mut self) -> Result<(String, String), String> {
         let rest = &self.characters[self.at..];
         let slash = rest.iter().position(|it| *it == '/');

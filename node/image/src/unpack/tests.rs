@@ -1,5 +1,4 @@
-//! Layers as they should be, and as an attacker would have them. Needs root
-//! for owners, devices and trusted attributes.
+//! Tests of unpacking valid and malicious layers. They require root for owners, devices and trusted attributes.
 
 use std::fs;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
@@ -15,8 +14,8 @@ impl Layer {
         Layer(Builder::new(Vec::new()))
     }
 
-    /// The name goes into the header as it is: the builder's own setters
-    /// refuse what an attacker would write.
+    /// Appends an entry with the name written directly into the header, because the builder's setters reject malicious
+    /// paths.
     fn entry(&mut self, kind: EntryType, name: &str, link: &str, data: &[u8]) -> &mut Self {
         self.entry_with(kind, name, link, data, |_| {})
     }
@@ -91,7 +90,7 @@ fn file_metadata_is_preserved() {
             h.set_device_major(1).expect("major");
             h.set_device_minor(3).expect("minor");
         })
-        // No entry of its own for the parents.
+        // The parent directories have no entries of their own.
         .entry(EntryType::Regular, "a/b/c", "", b"deep");
     assert_eq!(layer.unpack(root).expect("unpack"), 11);
     let file = fs::metadata(root.join("tmp/file")).expect("file");
@@ -146,7 +145,7 @@ fn whiteouts_use_overlayfs_format() {
         .entry(EntryType::Regular, "etc/.wh..wh..opq", "", b"")
         .entry(EntryType::Regular, "etc/.wh..wh.aufs", "", b"")
         .entry(EntryType::Regular, "etc/new", "", b"x")
-        // Hides what lies below, not what this layer brings.
+        // A whiteout hides files of lower layers, not those of the same layer.
         .entry(EntryType::Regular, "etc/.wh.new", "", b"")
         .unpack(root)
         .expect("unpack");
@@ -187,7 +186,7 @@ fn later_entries_replace_earlier_ones() {
     assert_eq!(fs::read(root.join("y/inner")).expect("file"), b"there");
 }
 
-/// Everything an archive may try against files beside its directory.
+/// No archive can modify files outside its target directory.
 #[test]
 fn nothing_is_written_outside() {
     if !is_root() {
@@ -308,7 +307,7 @@ fn overlay_xattrs_are_ignored() {
     assert_eq!(taken.expect("attribute"), None);
 }
 
-/// As `umoci insert` writes them: no end, not even of the last block.
+/// `umoci insert` writes archives with no end marker and an incomplete last block.
 #[test]
 fn unterminated_archives_are_accepted() {
     let root = tempfile::tempdir().expect("directory");

@@ -1,5 +1,4 @@
-//! A real registry (Debian's docker-registry) on a port of its own, and images
-//! made by umoci.
+//! Test support: runs Debian's docker-registry on a free port and builds images with umoci.
 
 #![allow(dead_code)]
 
@@ -7,7 +6,7 @@ use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-/// Of `user:s3cret`, for the registry's htpasswd file.
+/// The htpasswd entry for `user:s3cret`.
 pub const PASSWORD_LINE: &str =
     "user:$2b$04$bdMrPfXRaiTMgOqDAkiUvONl80C9Eq6sbBkSjWziQiL8qUt4BOaj6\n";
 
@@ -24,8 +23,8 @@ impl Drop for Registry {
     }
 }
 
-/// Of this machine, like 127.0.0.1, from where connections go out: one of them would take the port before the registry has it,
-/// and be taken for its answer.
+/// A loopback address other than 127.0.0.1. Outgoing connections use 127.0.0.1, so there one could take the port before
+/// the registry binds it and be mistaken for the registry.
 const HOST: &str = "127.0.0.2";
 
 impl Registry {
@@ -33,7 +32,7 @@ impl Registry {
         Self::start(false)
     }
 
-    /// TLS by an authority of its own (`ca.pem`), basic authentication.
+    /// Starts a registry with basic authentication and TLS from a private CA (`ca.pem`).
     pub fn secured() -> Self {
         Self::start(true)
     }
@@ -82,7 +81,7 @@ impl Registry {
         self.directory.path().join("ca.pem")
     }
 
-    /// Pushes from an OCI layout.
+    /// Pushes an image from an OCI layout to this registry.
     pub fn push(&self, layout: &Path, tag: &str, name: &str, extra: &[&str]) {
         run(Command::new("skopeo")
             .args([
@@ -113,8 +112,7 @@ fn make_certificates(root: &Path) {
     std::fs::write(root.join("server.key"), server_key.serialize_pem()).expect("write");
 }
 
-/// An image of two layers: the second hides a file and empties a directory of
-/// the first.
+/// Creates an OCI layout with a multi-layer image, in which upper layers delete a file and make a directory opaque.
 pub fn make_layout(root: &Path) -> PathBuf {
     let layout = root.join("layout");
     let image = format!("{}:v1", layout.display());

@@ -1,18 +1,18 @@
-//! Several nodes and one address, on a network that can be cut.
+//! Election tests with several nodes and one address, on a simulated network that can be partitioned.
 
 use super::*;
 
 const ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 7));
-/// The network's smallest step of time.
+/// The simulation's time step in milliseconds.
 const STEP: u64 = 10;
 
 struct Network {
     now_ms: u64,
-    /// In the address' order; `None` is a node that is lost.
+    /// The nodes in rank order. `None` is a failed node.
     nodes: Vec<Option<Election>>,
-    /// Pairs that do not hear each other.
+    /// Pairs of nodes that are partitioned from each other.
     cut: Vec<(usize, usize)>,
-    /// Questions are dropped by a firewall; the link itself carries everything.
+    /// True if a firewall drops election queries. ARP still passes.
     firewalled: bool,
     contested: usize,
 }
@@ -101,8 +101,8 @@ impl Network {
         }
     }
 
-    /// Lets time pass; each node asks and acts at moments of its own. Stops early where `done` says so, and answers how
-    /// long it took.
+    /// Advances the time, with each node polling at its own phase. Stops early when `done` returns true. Returns the
+    /// elapsed time.
     fn run_until(&mut self, duration_ms: u64, done: impl Fn(&Network) -> bool) -> u64 {
         let began = self.now_ms;
         while self.now_ms < began + duration_ms && !done(self) {
@@ -138,11 +138,11 @@ fn first_node_announces_and_fails_over_within_a_second() {
         network.nodes[0] = None;
         let took = network.run_until(5_000, |network| network.holds(1));
         assert!(took < 1_000, "{took} ms");
-        // The next one is still in time when two go at once.
+        // The third node also takes over in time if two nodes fail.
         network.nodes[1] = None;
         let took = network.run_until(5_000, |network| network.holds(2));
         assert!(took < 1_200, "{took} ms");
-        // Who comes back has its turn again, and soon nobody else has.
+        // A node that returns takes the address back, and the standby soon releases it.
         network.start(0);
         let took = network.run_until(5_000, |network| network.holds(0));
         assert!(took < 1_000, "{took} ms");
@@ -167,7 +167,7 @@ fn one_owner_remains_after_partition_heals() {
             network.advance(30_000);
             assert!(network.holds(0), "{cut:?}");
             network.cut.clear();
-            // Where questions do not pass, announcements tell, which come once a minute.
+            // Without queries, only announcements resolve the conflict, and they are sent once a minute.
             network.advance(if firewalled {
                 61_000
             } else {
@@ -193,7 +193,7 @@ fn firewall_does_not_cause_two_owners() {
 #[test]
 fn node_that_cannot_announce_is_skipped() {
     let mut network = Network::new(2);
-    // It runs, and has no link to announce the address on.
+    // The first node is running but has no link to announce the address on.
     network.nodes[0] = Some(Election::default());
     let took = network.run_until(20_000, |network| network.holds(1));
     assert!(took < 5_000, "{took} ms");
@@ -213,12 +213,12 @@ fn yields_address_used_by_foreign_host() {
         [Effect::Conflict(ADDRESS)]
     );
     assert!(election.tick(CONFLICT_RETRY_MS).is_empty() && !election.holds(ADDRESS));
-    // It has gone.
+    // The foreign host has released the address.
     let again = 1 + CONFLICT_RETRY_MS;
     assert_eq!(election.tick(again), [probe]);
     let begun = [Effect::Started(ADDRESS), Effect::Announce(ADDRESS)];
     assert_eq!(election.tick(again + PROBE_DURATION_MS), begun);
-    // Who comes later is told, once in a while, that the address is in use.
+    // The node defends the address against a later claim, at most once per interval.
     let later = again + 2 * PROBE_DURATION_MS;
     let defence = [Effect::Announce(ADDRESS), Effect::Conflict(ADDRESS)];
     assert_eq!(election.on_foreign_claim(ADDRESS, later), defence);

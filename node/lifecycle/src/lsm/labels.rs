@@ -1,6 +1,7 @@
-//! The labels of SELinux for a container and its files: the policy's, with what the pod says in their place.
+//! SELinux labels for a container and its files: the policy's defaults, overridden by `seLinuxOptions`.
 //!
-//! All containers have one type. What keeps pods apart is their level: a process has only files whose categories it has, too.
+//! All containers share one type. Pods are isolated by their MCS level, since a process can access a file only if it
+//! has all of the file's categories.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -10,10 +11,10 @@ use sha2::{Digest, Sha256};
 
 use crate::spec::containers;
 
-/// As many as the distributions' policies have.
+/// The number of MCS categories in the distributions' policies.
 const CATEGORIES: u32 = 1024;
 
-/// The two categories of a pod's own level, the smaller one first. No such pair holds another.
+/// The two categories of a pod's MCS level, in ascending order. No pair dominates a different pair.
 pub type Categories = [u32; 2];
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,7 +22,7 @@ pub struct Label {
     user: String,
     role: String,
     kind: String,
-    /// None under a policy without levels.
+    /// `None` under a policy without MLS or MCS.
     level: Option<String>,
 }
 
@@ -44,20 +45,20 @@ impl fmt::Display for Label {
     }
 }
 
-/// What a container gets.
+/// The SELinux labels of a container.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Labels {
-    /// None where it is not to be kept from the host.
+    /// `None` if the container is not to be confined.
     pub process: Option<Label>,
     pub files: Label,
 }
 
-/// What the host's policy means containers to have.
+/// The default container labels of the host's policy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Policy {
     pub process: Label,
     pub files: Label,
-    /// Of images' files, which all may read.
+    /// The label of image layers, which all containers can read.
     pub layers: Label,
 }
 
@@ -73,7 +74,7 @@ pub struct InvalidSeLinuxOption {
 }
 
 impl Policy {
-    /// From its `lxc_contexts`, whose lines are `process = "user:role:type:level"`.
+    /// Parses the policy's `lxc_contexts` file, whose lines look like `process = "user:role:type:level"`.
     pub fn read(contexts: &str) -> Option<Policy> {
         let label = |wanted: &str| {
             let mut lines = contexts.lines().filter_map(|line| line.split_once('='));
@@ -87,10 +88,10 @@ impl Policy {
         })
     }
 
-    /// The labels of a container, in a pod that has these categories for itself.
+    /// Returns a container's labels, given its pod's MCS categories.
     ///
     /// # Errors
-    /// Which of its options can be no part of a label.
+    /// Fails if a field of `seLinuxOptions` contains an invalid character.
     pub fn labels(
         &self,
         pod: &Pod,
@@ -130,7 +131,7 @@ impl Policy {
         };
         let context = container.security_context.as_ref();
         let is_privileged = context.is_some_and(|it| it.privileged == Some(true));
-        // Policies keep a container from just what such a pod has asked for.
+        // Policies deny containers exactly the access that `hostPID` and `hostIPC` request.
         let shares_host_namespace = pod
             .spec
             .as_ref()
@@ -142,8 +143,8 @@ impl Policy {
         })
     }
 
-    /// The label of what some containers of a pod have together: theirs, and no categories where their levels differ. None
-    /// where none of them is confined.
+    /// Returns the label for files that several containers share: their common label, without categories if their
+    /// levels differ. Returns `None` if none of them is confined.
     pub fn shared_label(
         &self,
         pod: &Pod,
@@ -165,7 +166,7 @@ impl Policy {
         })
     }
 
-    /// The lowest level, which has no categories.
+    /// Returns the lowest level, which has no categories.
     fn sensitivity(&self) -> Option<&str> {
         self.process.level.as_deref()?.split([':', '-']).next()
     }
@@ -176,7 +177,7 @@ fn of_pod(pod: &Pod) -> Option<&SELinuxOptions> {
     context.se_linux_options.as_ref()
 }
 
-/// What a container says, or else its pod; nothing where that is empty.
+/// Returns the container's `seLinuxOptions`, or else the pod's. Returns `None` if they are empty.
 pub fn options<'a>(pod: &'a Pod, container: &'a Container) -> Option<&'a SELinuxOptions> {
     let own = container.security_context.as_ref();
     let own = own.and_then(|context| context.se_linux_options.as_ref());
@@ -184,7 +185,7 @@ pub fn options<'a>(pod: &'a Pod, container: &'a Container) -> Option<&'a SELinux
         .filter(|it| **it != SELinuxOptions::default())
 }
 
-/// The pairs among the levels that a pod names.
+/// Returns the category pairs that the pod's `seLinuxOptions` set explicitly.
 pub fn named_categories(pod: &Pod) -> BTreeSet<Categories> {
     let pair = |options: &SELinuxOptions| {
         let (_, categories) = options.level.as_deref()?.split_once(":c")?;
@@ -197,7 +198,8 @@ pub fn named_categories(pod: &Pod) -> BTreeSet<Categories> {
     named.chain(of_pod(pod)).filter_map(pair).collect()
 }
 
-/// A pair that nobody has. It depends on the pod's uid, so that a pod does not come into the files of the one before.
+/// Returns an unused category pair. The choice depends on the pod UID, so that a pod does not gain access to its
+/// predecessor's files.
 pub fn free_categories(uid: &str, taken: &BTreeSet<Categories>) -> Option<Categories> {
     let digest = Sha256::digest(uid.as_bytes());
     let first = u32::from_be_bytes([0, digest[0], digest[1], digest[2]]);
@@ -222,7 +224,7 @@ mod tests {
         serde_json::from_value(json!({"spec": spec})).unwrap()
     }
 
-    /// Of a container's process and of its files.
+    /// Formats the process label and the file label of a container.
     fn labels(contexts: &str, mut spec: Value, own: Value) -> Result<String, String> {
         spec["containers"] = json!([{"name": "a", "securityContext": own}]);
         let pod = pod(spec);

@@ -1,4 +1,4 @@
-//! Devices of plugins: before anything else of a pod, and until its last process has ended.
+//! Tests of device plugin allocation, which precedes all other pod setup and lasts until the last container exits.
 
 use super::harness::{Harness, pod};
 use crate::devices::{DeviceIds, DeviceRequest, Health, Ledger, is_extended, requested};
@@ -92,13 +92,13 @@ fn failed_allocation_rejects_pod_with_kubelet_message() {
 fn devices_are_reallocated_after_restart() {
     let mut harness = requesting("1");
     harness.step();
-    // The agent ends before it is answered; what it had taken note of is the next one's to find.
+    // The agent restarts before the allocation is reported, so the new agent repeats it.
     harness.runtime.adopt(|_, _| false);
     assert_eq!(harness.actions(), ["AllocateDevices"]);
     harness.report(Report::DevicesAllocated(health(Health::Healthy)));
     harness.step();
     harness.sandbox_ready("10.42.0.5");
-    // The machine was started anew.
+    // The machine reboots.
     harness.report(Report::SandboxLost);
     assert_eq!(harness.actions(), ["AllocateDevices"]);
     harness.report(Report::DeviceAllocationFailed("gone".to_owned()));

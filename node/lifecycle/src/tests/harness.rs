@@ -1,5 +1,4 @@
-//! A driver for one pod without any world behind it: what was begun is listed, what happened is
-//! reported by the test.
+//! Test harness that drives one pod without any I/O. It lists the started actions, and the test supplies the reports.
 
 use crate::{
     Action, EventRecord, EventType, ImageOutcome, PodRuntime, ProbeKind, ProbeOutcome, Report,
@@ -10,7 +9,7 @@ use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde_json::{Value, json};
 
-/// A pod `default/web` with uid `u1`.
+/// Returns a pod `default/web` with UID `u1`.
 pub fn pod(spec: Value) -> Pod {
     serde_json::from_value(json!({
         "metadata": {"name": "web", "namespace": "default", "uid": "u1", "generation": 1},
@@ -45,7 +44,8 @@ impl Harness {
         }
     }
 
-    /// A pod whose containers were all started (init containers ended well), with no event told.
+    /// Returns a harness whose containers have all started and whose init containers have completed, with the event
+    /// list cleared.
     pub fn running(pod: Pod) -> Self {
         let mut harness = Harness::new(pod);
         harness.step();
@@ -66,7 +66,7 @@ impl Harness {
         harness
     }
 
-    /// Decides and begins until nothing more is asked for.
+    /// Plans and starts actions until none is left.
     pub fn step(&mut self) {
         self.actions.clear();
         for round in 0.. {
@@ -127,7 +127,7 @@ impl Harness {
         self.report(Report::SandboxReady { ip, second_ip });
     }
 
-    /// Answers an image request, if there is one, that the image is present.
+    /// Reports that the container's image is present, if it was requested.
     pub fn image_ready(&mut self, name: &str) {
         self.step();
         let image = crate::containers(&self.pod)
@@ -186,14 +186,14 @@ impl Harness {
         self.now += SignedDuration::from_secs(seconds);
     }
 
-    /// Lets time pass to when the plan asked to be made again.
+    /// Advances the time to the plan's wake-up time.
     pub fn wake(&mut self) {
         self.step();
         self.now = self.wake_at.expect("the plan has no wake-up time");
         self.step();
     }
 
-    /// Answers images and starts until everything that is to run, runs.
+    /// Completes image pulls and starts until all containers that should run are running.
     pub fn settle(&mut self, mut each: impl FnMut(&Harness)) {
         for _ in 0..100 {
             self.step();

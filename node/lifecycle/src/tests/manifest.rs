@@ -1,4 +1,4 @@
-//! Files of static pods, as people save them.
+//! Tests of static pod manifest parsing, including different file encodings.
 
 use crate::manifest::{self, Manifest};
 use jiff::Timestamp;

@@ -1,4 +1,4 @@
-//! The pod's life as tables of what happens and what the agent is asked for.
+//! Pod lifecycle tests: each feeds reports to the state machine and checks the planned actions and the status.
 
 mod devices;
 mod harness;
@@ -214,7 +214,7 @@ fn pull_failure_shows_registry_error() {
         waits.push(harness.now.duration_since(failed_at).as_secs());
         failed(&mut harness);
     }
-    // Three seconds of the first wait had passed already.
+    // Three seconds of the first backoff have already elapsed.
     assert_eq!(waits, [7, 20, 40, 80, 160, 300, 300]);
 }
 
@@ -372,8 +372,8 @@ fn a_second_deletion_with_less_grace_shortens_the_first() {
     );
 }
 
-/// Between the plan that stops and the one that signals some time passes; the grace is not rounded
-/// down by it.
+/// Time passes between the plan that stops a container and the plan that signals it. That must not shorten the grace
+/// period.
 #[test]
 fn late_signal_keeps_full_grace_period() {
     let mut harness = Harness::running(pod(json!({
@@ -381,7 +381,7 @@ fn late_signal_keeps_full_grace_period() {
     })));
     let deleted = harness.now;
     harness.delete(2);
-    // Terminate, stop and signal are decided one after the other.
+    // `Terminate`, `Stop` and `Signal` come from consecutive plans.
     for _ in 0..4 {
         let plan = crate::decide(&harness.pod, &harness.runtime, harness.now);
         for action in &plan.actions {
@@ -593,7 +593,7 @@ fn both_addresses_are_reported() {
         .collect();
     assert_eq!(pod_ips, ["10.42.0.5", "fd42::5"]);
     assert_eq!(host_ips, ["192.168.1.2", "fd00::2"]);
-    // One without: the sandbox was made anew before the node had IPv6.
+    // A sandbox that was created without IPv6 has only one address.
     harness.sandbox_ready("10.42.0.6");
     harness.step();
     assert_eq!(harness.status().pod_ips.unwrap().len(), 1);
@@ -625,7 +625,7 @@ fn interrupted_volume_setup_is_cleaned_up() {
     assert!(prepares(&mut harness));
     harness.report(Report::VolumesReady);
     assert!(!prepares(&mut harness));
-    // The machine was restarted, and the pod deleted meanwhile.
+    // The machine rebooted, and the pod was deleted in the meantime.
     harness.report(Report::VolumesLost);
     harness.runtime.adopt(|_, _| false);
     harness.delete(30);

@@ -1,4 +1,4 @@
-//! What holds whatever happens in whatever order.
+//! Property tests: invariants that hold for any order of events.
 
 use super::harness::pod;
 use crate::resize::{self, Allocation, Resized};
@@ -14,19 +14,19 @@ use std::collections::BTreeMap;
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// Answers one of the requests that are open, well or badly.
+    /// Completes one of the outstanding actions, with success or failure.
     Complete { pick: usize, good: bool },
-    /// A process ends.
+    /// A container exits.
     Exit { pick: usize, code: i32 },
     /// Time passes.
     Pass { seconds: i64 },
-    /// The agent is killed and started again.
+    /// The agent is killed and restarted.
     Restart,
-    /// Somebody deletes the pod.
+    /// The pod is deleted.
     Delete { grace_s: i64 },
-    /// Its namespaces are lost.
+    /// The pod sandbox is lost.
     LoseSandbox,
-    /// It asks for more or less, and the node grants it.
+    /// The pod requests a resize, and the node admits it.
     Resize { milli: u32 },
 }
 
@@ -43,17 +43,17 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step, 1..120)
 }
 
-/// The world as it is, beside what the agent believes.
+/// The actual state of the simulated node, against which the agent's state is checked.
 #[derive(Default)]
 struct ActualState {
-    /// Processes that live: container and attempt.
+    /// The attempt of each running container.
     live: BTreeMap<String, u32>,
-    /// When each container's latest process ended, and how often it was started.
+    /// The time of each container's latest exit.
     ended: BTreeMap<String, Timestamp>,
-    /// Starts whose end was seen, by container.
+    /// Start and exit times of each container's attempts.
     starts: BTreeMap<String, Vec<(Timestamp, Option<Timestamp>)>>,
     open: Vec<Action>,
-    /// What is being put into force.
+    /// The allocation that is being applied.
     granted: Allocation,
 }
 
@@ -95,7 +95,7 @@ fn check_and_begin(
                         (past.last(), actual.ended.get(container))
                     {
                         let waited = now.duration_since(*ended).as_secs();
-                        // Two quick restarts in a row: the second has waited.
+                        // The second of two quick restarts must have waited for the backoff.
                         if past.len() >= 2 && *attempt >= 2 {
                             let (before_start, before_end) = past[past.len() - 2];
                             let quick = before_end.is_some_and(|end| {
@@ -293,7 +293,7 @@ proptest! {
                 Step::Restart => {
                     let kept = serde_json::to_string(&runtime).unwrap();
                     runtime = serde_json::from_str(&kept).unwrap();
-                    // Whatever was under way is done by nobody now.
+                    // Actions in progress are lost with the agent.
                     truth.open.clear();
                     let live = truth.live.clone();
                     runtime.adopt(|name, attempt| live.get(name) == Some(&attempt));

@@ -1,4 +1,4 @@
-//! Pods that get more or less while they run.
+//! Tests of in-place pod resize.
 
 use super::harness::{Harness, pod};
 use crate::Report;
@@ -11,7 +11,7 @@ fn requesting(cpu: &str, memory: &str) -> Value {
     json!({"requests": {"cpu": cpu, "memory": memory}, "limits": {"memory": memory}})
 }
 
-/// A pod whose first container takes more memory only by a restart.
+/// Returns a running pod whose first container needs a restart to change its memory.
 fn resizable_pod() -> Harness {
     let pod = pod(json!({"containers": [
         {"name": "a", "image": "x", "resources": requesting("1", "1Gi"),
@@ -54,7 +54,7 @@ impl Harness {
         })));
     }
 
-    /// What a container was granted, and what it has.
+    /// Returns a container's allocated and actual CPU request.
     fn cpu(&self, container: usize) -> (String, String) {
         let status = &self.status().container_statuses.unwrap()[container];
         let has = status.resources.as_ref().unwrap().requests.as_ref();
@@ -100,7 +100,7 @@ fn resize_policy_restarts_container() {
     let mut harness = resizable_pod();
     harness.request_resize(0, requesting("1", "2Gi"));
     harness.evaluate_resize(None);
-    // The pod has room for both before anything else happens.
+    // The pod cgroup is enlarged to fit both sizes before anything else happens.
     assert_eq!(
         harness.actions(),
         [
@@ -155,7 +155,7 @@ fn failed_resize_is_retried() {
         .filter(|it| it.contains("ResizeError"))
         .count();
     assert_eq!(errors, 1, "the error must be reported once");
-    // Something else is granted while the next try is under way.
+    // Another resize is admitted while the retry is in progress.
     harness.wake();
     let before = harness.runtime.allocated.clone().unwrap();
     harness.request_resize(1, requesting("1", "3Gi"));
@@ -190,7 +190,7 @@ fn deferred_resize_sets_pending_condition() {
     harness.evaluate_resize(Some(deferred));
     assert_eq!(harness.runtime.pending.as_ref().unwrap().since, since);
     assert_eq!(harness.events().len(), 1, "{:?}", harness.events());
-    // Whoever takes the wish back waits for nothing.
+    // Reverting the request clears the pending condition.
     harness.request_resize(1, requesting("1", "1Gi"));
     harness.step();
     assert_eq!(harness.condition("PodResizePending"), "");

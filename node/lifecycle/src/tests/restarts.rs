@@ -1,4 +1,4 @@
-//! Who is started again, when it is not the pod's policy that says so.
+//! Tests of restarts that do not follow the pod's restart policy: container rules, sidecars and image changes.
 
 use super::harness::{Harness, pod};
 use crate::{ImageOutcome, Report};
@@ -53,7 +53,7 @@ fn restart_all_containers_restarts_whole_pod() {
     for name in ["init", "watch", "done", "app"] {
         assert_eq!(harness.restart_count(name), 1, "{name}");
     }
-    // The sidecar's end after the work is done is no reason.
+    // A sidecar's exit after the app containers have finished triggers no restart.
     harness.exited("done", 1, 0);
     harness.exited("app", 1, 0);
     harness.step();
@@ -88,7 +88,7 @@ fn changed_image_is_pulled_immediately() {
             message: String::new(),
         },
     });
-    // After one that failed, and after one that is there and has not run yet.
+    // Change the image after a failed pull, then after a successful pull whose container has not started.
     for image in ["y", "z"] {
         harness.pod.spec.as_mut().unwrap().containers[0].image = Some(image.to_owned());
         assert_eq!(

@@ -1,4 +1,4 @@
-//! Init containers with `restartPolicy: Always` (KEP-753).
+//! Tests of sidecar containers: init containers with `restartPolicy: Always` (KEP-753).
 
 use super::harness::{Harness, pod};
 use crate::{ProbeKind, ProbeOutcome, Report};
@@ -44,7 +44,7 @@ fn init_containers_run_in_order_and_sidecars_stay() {
     harness.step();
     assert_eq!(harness.phase(), "Running");
     assert_eq!(harness.condition("Ready"), "True ");
-    // A sidecar comes back; init containers do not.
+    // A sidecar is restarted, but completed init containers are not.
     harness.exited("mesh", 0, 0);
     assert_eq!(harness.actions(), ["EnsureImage mesh x IfNotPresent"]);
     assert_eq!(harness.phase(), "Running");
@@ -128,7 +128,7 @@ fn a_sidecar_gates_the_application_by_its_startup_probe_and_the_pod_by_its_readi
     harness.step();
     assert_eq!(harness.condition("Ready"), "False ContainersNotReady");
     assert_eq!(harness.phase(), "Running");
-    // It crashes and comes back although the application has not: nobody else is touched.
+    // The sidecar crashes and restarts without affecting the app container.
     harness.exited("mesh", 0, 139);
     assert_eq!(harness.actions(), ["EnsureImage mesh x IfNotPresent"]);
     harness.image_ready("mesh");

@@ -1,9 +1,8 @@
-//! Cluster DNS, one server a node, at an address that only the node has.
+//! Cluster DNS, served by each node on a node-local address.
 //!
-//! In: an immutable [`Snapshot`] of the services, replaced whole when
-//! something changed. Out: answers by Kubernetes' DNS specification 1.1
-//! (services, named ports, headless services, pods by address, reverse names),
-//! everything else forwarded to the node's own resolvers.
+//! The input is an immutable [`Snapshot`] of the Services, which is replaced on every change. The server implements
+//! version 1.1 of the Kubernetes DNS specification (Services, named ports, headless Services, pod records and reverse
+//! lookups) and forwards all other queries to the node's upstream resolvers.
 
 mod resolv;
 mod resolver;

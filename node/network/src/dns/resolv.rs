@@ -1,14 +1,14 @@
-//! `resolv.conf`: reading the node's, writing the pods'.
+//! Parses the node's `resolv.conf` and generates those of pods.
 
 use std::net::{IpAddr, SocketAddr};
 
-/// What resolvers read of the file, by glibc and the kubelet alike.
+/// Maximum number of nameservers, as in glibc and the kubelet.
 const MAX_NAMESERVERS: usize = 3;
-/// Kubernetes' limits of the search list.
+/// Kubernetes' limits on the search list.
 const MAX_SEARCHES: usize = 32;
 const MAX_SEARCH_BYTES: usize = 2048;
 
-/// `spec.dnsPolicy`.
+/// A pod's `spec.dnsPolicy`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum DnsPolicy {
     #[default]
@@ -19,7 +19,7 @@ pub enum DnsPolicy {
 }
 
 impl DnsPolicy {
-    /// `None` for an unknown word.
+    /// Parses a policy name. Returns `None` if it is unknown.
     pub fn parse(text: &str) -> Option<DnsPolicy> {
         match text {
             "" | "ClusterFirst" => Some(DnsPolicy::ClusterFirst),
@@ -31,28 +31,28 @@ impl DnsPolicy {
     }
 }
 
-/// `spec.dnsConfig`.
+/// A pod's `spec.dnsConfig`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DnsConfig {
     pub nameservers: Vec<String>,
     pub searches: Vec<String>,
-    /// Name and value, as `("ndots", Some("2"))`.
+    /// Resolver options as name and value, such as `("ndots", Some("2"))`.
     pub options: Vec<(String, Option<String>)>,
 }
 
-/// Writes pods' `resolv.conf`.
+/// Generates `resolv.conf` files for pods.
 #[derive(Debug, Clone)]
 pub struct ResolvConf {
     pub cluster_domain: String,
-    /// Where the node's cluster DNS listens.
+    /// Address of the node's cluster DNS server.
     pub server: IpAddr,
-    /// The node's own `resolv.conf`, as text.
+    /// Contents of the node's own `resolv.conf`.
     pub node: String,
 }
 
 impl ResolvConf {
-    /// The file for a pod. A pod on the node's network has to ask for
-    /// `ClusterFirstWithHostNet` to get cluster names, as in Kubernetes.
+    /// Returns a pod's `resolv.conf`. As in Kubernetes, a `hostNetwork` pod must set `ClusterFirstWithHostNet` to use
+    /// cluster DNS.
     pub fn text(
         &self,
         namespace: &str,
@@ -143,7 +143,7 @@ fn parse(text: &str) -> DnsConfig {
         let mut words = line.split_whitespace();
         match words.next() {
             Some("nameserver") => config.nameservers.extend(words.next().map(str::to_owned)),
-            // The last search or domain line counts.
+            // The last `search` or `domain` line wins.
             Some("search") => {
                 config.searches = words
                     .map(|word| word.trim_end_matches('.'))
@@ -168,8 +168,8 @@ fn parse(text: &str) -> DnsConfig {
     config
 }
 
-/// The resolvers a `resolv.conf` names, without `own`: asking ourselves would
-/// never end.
+/// Returns the nameservers of a `resolv.conf`, excluding this server's `own` address, which would cause a forwarding
+/// loop.
 pub fn upstreams(resolv_conf: &str, own: impl Into<IpAddr>) -> Vec<SocketAddr> {
     let own = own.into();
     parse(resolv_conf)

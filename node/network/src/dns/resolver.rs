@@ -1,4 +1,4 @@
-//! From a question to what is known about it; no network here.
+//! Resolves DNS queries against a Service snapshot, following the Kubernetes DNS specification. It performs no I/O.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -12,22 +12,22 @@ use super::snapshot::{
 };
 use crate::service::Protocol;
 
-/// How long answers may be kept: services change.
+/// TTL of all records. It is short because Services change.
 const TTL_SECONDS: u32 = 5;
 
-/// ExternalName services may name one another.
+/// Maximum CNAME chain length, because ExternalName Services can refer to each other.
 const MAX_CNAME_CHAIN: usize = 8;
 
-/// The specification's version, which `dns-version.<domain>` tells.
+/// Version of the Kubernetes DNS specification, served as the TXT record of `dns-version.<domain>`.
 const SPEC_VERSION: &str = "1.1.0";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Resolution {
-    /// Ours to answer.
+    /// This server is authoritative for the name.
     Authoritative(Reply),
-    /// An ExternalName outside: the aliases so far, and the name to resolve.
+    /// An ExternalName that points outside the cluster: the CNAME records so far, and the target to resolve upstream.
     Alias { aliases: Vec<Record>, target: Name },
-    /// Somebody else's name.
+    /// The name is outside the cluster's zones and must be forwarded.
     Forward,
 }
 
@@ -36,14 +36,14 @@ pub(super) struct Reply {
     pub code: ResponseCode,
     pub answers: Vec<Record>,
     pub additionals: Vec<Record>,
-    /// For an answer without records: how long that may be believed.
+    /// The SOA record of a negative response, which sets the negative caching TTL.
     pub soa_record: Option<Record>,
 }
 
-/// What was found at a name.
+/// The result of looking up a name in the cluster domain.
 enum Lookup<'a> {
     NotFound,
-    /// The name exists, with records of no or another type.
+    /// The name exists, but has no records of the requested type.
     Empty,
     Addresses(Vec<IpAddr>),
     Service(&'a ServiceRecord),
@@ -55,8 +55,8 @@ enum Lookup<'a> {
     Version,
 }
 
-/// `turn` rotates the addresses of headless services, so that clients which
-/// take the first one spread over all.
+/// Resolves a query. `rotation` rotates the addresses of headless Services, so that clients that use the first one are
+/// spread across all.
 pub(super) fn resolve(
     snapshot: &Snapshot,
     name: &Name,
@@ -194,7 +194,7 @@ fn find<'a>(snapshot: &'a Snapshot, below: &'a [String]) -> Lookup<'a> {
             let Some(service) = snapshot.service(namespace, name) else {
                 return Lookup::NotFound;
             };
-            // `_tcp.service`: a node on the way to the port's name.
+            // `_tcp.<service>` is an empty non-terminal above the SRV names.
             if matches!(*host, "_tcp" | "_udp" | "_sctp") {
                 return Lookup::Empty;
             }
@@ -254,8 +254,8 @@ fn records(
             );
         }
         Lookup::Service(service) => {
-            // A headless service without a ready endpoint has no name, as
-            // CoreDNS has it: resolvers then go on searching.
+            // As in CoreDNS, a headless Service without ready endpoints is NXDOMAIN, so resolvers continue with their
+            // search list.
             if service.address == ServiceAddress::Headless && service.endpoints.is_empty() {
                 return (ResponseCode::NXDomain, answers, additionals);
             }
@@ -327,7 +327,7 @@ fn service_ports(
             let mut serves = false;
             for port in ports.iter().filter(|port| wanted(port)) {
                 serves = true;
-                // Endpoints may share a hostname: it is one target with several addresses.
+                // Endpoints that share a hostname form one SRV target with several addresses.
                 if emitted.insert((target.clone(), port.port)) {
                     answers.push(record(
                         name,
@@ -395,7 +395,7 @@ fn ptr_records(
     (ResponseCode::NoError, answers.collect(), Vec::new())
 }
 
-/// Those that a question of this type is about.
+/// Filters addresses by the query type (A, AAAA or ANY).
 fn filter_by_type(kind: RecordType, addresses: Vec<IpAddr>) -> impl Iterator<Item = IpAddr> {
     addresses.into_iter().filter(move |address| match kind {
         RecordType::A => address.is_ipv4(),
@@ -429,7 +429,7 @@ fn soa_record(snapshot: &Snapshot) -> Option<Record> {
     let domain = name_below(snapshot, std::iter::empty())?;
     let server = name_below(snapshot, ["ns", "dns"].into_iter())?;
     let owner = name_below(snapshot, std::iter::once("hostmaster"))?;
-    // The serial says nothing: nobody transfers this zone.
+    // The serial is constant, because the zone is never transferred.
     let start = SOA::new(server, owner, 1, 7200, 1800, 86400, TTL_SECONDS);
     Some(Record::from_rdata(domain, TTL_SECONDS, RData::SOA(start)))
 }
@@ -467,7 +467,7 @@ fn reverse_address(labels: &[String]) -> Option<IpAddr> {
             let text = digits.collect::<Vec<&str>>().join(".");
             text.parse::<Ipv4Addr>().ok().map(IpAddr::V4)
         }
-        // One label for each half of a byte.
+        // IPv6 reverse names have one label per nibble.
         (32, "ip6", "arpa") => {
             let mut number = 0;
             for digit in digits {

@@ -1,4 +1,4 @@
-//! The server: UDP and TCP on one address.
+//! The cluster DNS server, which listens on UDP and TCP on one address.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -22,25 +22,24 @@ use super::upstream;
 use crate::netlink::Netlink;
 use crate::{Cidr, NetworkError};
 
-/// Where every node's cluster DNS listens: link-local, so that it means
-/// "this node" everywhere.
+/// The cluster DNS address. It is link-local, so on every node it refers to that node's server.
 pub const SERVER_ADDRESS: Ipv4Addr = Ipv4Addr::new(169, 254, 20, 10);
-/// The same where IPv6 is the cluster's first family. Unique-local: not all resolvers can ask a link-local one.
+/// The cluster DNS address if IPv6 is the primary IP family. It is a unique local address, because not all resolvers
+/// support link-local nameservers.
 pub const SERVER_ADDRESS_IPV6: Ipv6Addr = Ipv6Addr::new(0xfd74, 0x7269, 0x7265, 0, 0, 0, 0, 0xa);
 
-/// Questions waiting for an upstream at once; each takes a socket and up to
-/// 64 KiB. Beyond it the answer is SERVFAIL.
+/// Maximum concurrent forwarded queries. Each uses a socket and up to 64 KiB. Further queries get SERVFAIL.
 const MAX_FORWARDED: usize = 256;
-/// TCP connections at once; beyond it, new ones wait in the listen queue.
+/// Maximum concurrent TCP connections. Further ones wait in the listen backlog.
 const MAX_CONNECTIONS: usize = 64;
-/// How long a TCP connection may be idle.
+/// Idle timeout of TCP connections.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The largest UDP answer, whatever the client offers: the recommendation of
-/// DNS Flag Day 2020, which no path fragments.
+/// Maximum UDP response size, regardless of the client's EDNS buffer size. DNS Flag Day 2020 recommends this value to
+/// avoid fragmentation.
 const MAX_UDP_BYTES: usize = 1232;
-/// Without EDNS (RFC 1035).
+/// Maximum UDP response size without EDNS (RFC 1035).
 const PLAIN_UDP_BYTES: usize = 512;
-/// Questions longer than any name with EDNS options needs are dropped.
+/// Maximum size of a UDP query, more than any name with EDNS options needs. Longer queries are dropped.
 const MAX_QUERY_BYTES: usize = 4096;
 
 #[derive(Debug, thiserror::Error)]
@@ -54,16 +53,15 @@ pub enum DnsError {
 
 #[derive(Debug, Clone)]
 pub struct ServerConfig {
-    /// Usually [`SERVER_ADDRESS`], port 53; port 0 picks a free one.
+    /// Listen address, usually [`SERVER_ADDRESS`] with port 53. Port 0 picks a free port.
     pub address: SocketAddr,
-    /// Who is asked about other names, in turn; see [`super::upstreams`].
-    /// With none the answer is SERVFAIL, at once.
+    /// Upstream resolvers for non-cluster names, tried in order (see [`super::upstreams`]). If empty, such queries get
+    /// SERVFAIL immediately.
     pub upstreams: Vec<SocketAddr>,
 }
 
-/// Gives the loopback interface the address to listen on; succeeds when it
-/// has it. Its scope is "host", so it never becomes the source of the node's
-/// other packets.
+/// Adds the listen address to the loopback interface, if it is not already there. It has host scope, so it is never
+/// chosen as the source of other packets.
 pub fn claim_address(address: impl Into<IpAddr>) -> Result<(), NetworkError> {
     let mut netlink = Netlink::open()?;
     let loopback = netlink.link("lo")?;
@@ -75,7 +73,7 @@ pub fn claim_address(address: impl Into<IpAddr>) -> Result<(), NetworkError> {
     }
 }
 
-/// Undoes [`claim_address`]; succeeds when there is nothing to undo.
+/// Removes the address that [`claim_address`] added. Succeeds if it is already absent.
 pub fn release_address(address: impl Into<IpAddr>) -> Result<(), NetworkError> {
     let mut netlink = Netlink::open()?;
     let loopback = netlink.link("lo")?;
@@ -85,7 +83,7 @@ pub fn release_address(address: impl Into<IpAddr>) -> Result<(), NetworkError> {
     }
 }
 
-/// A running server; it ends with [`Server::shutdown`] or when dropped.
+/// A running DNS server. It stops on [`Server::shutdown`] or when dropped.
 #[derive(Debug)]
 pub struct Server {
     address: SocketAddr,
@@ -108,8 +106,7 @@ impl Shared {
 }
 
 impl Server {
-    /// Listens on UDP and TCP. The address has to exist: see
-    /// [`claim_address`].
+    /// Starts listening on UDP and TCP. The address must already be assigned: see [`claim_address`].
     pub fn start(
         config: ServerConfig,
         snapshot: watch::Receiver<Arc<Snapshot>>,
@@ -140,7 +137,7 @@ impl Server {
         self.address
     }
 
-    /// Stops listening and waits until every task has ended.
+    /// Stops listening and waits for all tasks to exit.
     pub async fn shutdown(mut self) {
         for task in std::mem::take(&mut self.tasks) {
             task.abort();
@@ -158,14 +155,14 @@ impl Drop for Server {
 }
 
 async fn serve_udp(socket: Arc<UdpSocket>, shared: Arc<Shared>) {
-    // Owns the forwarded questions: they end with the server.
+    // Owns the tasks of forwarded queries, so that they are aborted with the server.
     let mut waiting = JoinSet::new();
     let mut buffer = vec![0; MAX_QUERY_BYTES];
     loop {
         let (length, client) = match socket.recv_from(&mut buffer).await {
             Ok(received) => received,
             Err(error) => {
-                // An ICMP error of an earlier answer; a client went away.
+                // Usually an ICMP error for an earlier response to a client that has gone away.
                 tracing::debug!(%error, "failed to receive a DNS datagram");
                 continue;
             }
@@ -218,7 +215,7 @@ async fn serve_tcp(listener: TcpListener, shared: Arc<Shared>) {
             }
             Err(error) => {
                 tracing::warn!(%error, "failed to accept a DNS connection");
-                // Out of file descriptors, most likely: let some close.
+                // The process is probably out of file descriptors, so wait for a connection to close.
                 if connections.join_next().await.is_none() {
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
@@ -251,8 +248,8 @@ async fn serve_connection(mut stream: TcpStream, shared: &Shared) -> io::Result<
     }
 }
 
-/// The answer to a datagram as a server without upstreams would send it; `None` where there is none, or others
-/// would have to be asked.
+/// Returns the response to a UDP query without using upstream resolvers. Returns `None` if the datagram gets no
+/// response or would be forwarded.
 #[doc(hidden)]
 pub fn answer_datagram(snapshot: &Snapshot, bytes: &[u8]) -> Option<Vec<u8>> {
     let request = DnsRequest::read(bytes)?;
@@ -266,7 +263,7 @@ struct DnsRequest {
 }
 
 impl DnsRequest {
-    /// `None` for what is no DNS query at all, and gets no answer.
+    /// Parses a query. Returns `None` if the bytes are not a DNS query and must be ignored.
     fn read(bytes: &[u8]) -> Option<DnsRequest> {
         let message = match Message::from_vec(bytes) {
             Ok(message) => message,
@@ -310,7 +307,7 @@ impl DnsRequest {
     }
 }
 
-/// The answer, where no upstream has to be asked.
+/// Returns the response to a query that does not need forwarding, or `None` otherwise.
 fn answer_locally(snapshot: &Snapshot, request: &DnsRequest, rotation: usize) -> Option<Message> {
     let message = &request.message;
     if message.metadata.message_type == MessageType::Response {
@@ -343,7 +340,7 @@ fn authoritative_response(request: &DnsRequest, reply: Reply) -> Message {
     response
 }
 
-/// Asks upstream; `udp_bytes` is the room of a client on UDP.
+/// Forwards a query upstream. `udp_bytes` is the client's size limit if it uses UDP.
 async fn forward(shared: &Shared, request: DnsRequest, udp_bytes: Option<usize>) -> Vec<u8> {
     let limit = udp_bytes.unwrap_or(usize::from(u16::MAX));
     let failed =
@@ -365,7 +362,7 @@ async fn forward(shared: &Shared, request: DnsRequest, udp_bytes: Option<usize>)
         }
         None => {
             match upstream::exchange(&shared.upstreams, &request.bytes, udp_bytes.is_none()).await {
-                // Passed on as it is, unless it is more than the client can take.
+                // Relay the response unchanged unless it exceeds the client's size limit.
                 Some(answer) if answer.len() <= limit => answer,
                 Some(answer) => match Message::from_vec(&answer) {
                     Ok(message) => encode_truncated(message, limit),
@@ -404,8 +401,8 @@ async fn resolve_alias(
     response
 }
 
-/// The message's bytes, with as many answers as there is room for; marked as
-/// truncated where some are missing, so that clients ask again over TCP.
+/// Encodes a message with as many answers as fit in `limit`. If any are omitted, sets the TC flag so that the client
+/// retries over TCP.
 fn encode_truncated(mut message: Message, limit: usize) -> Vec<u8> {
     let encode = |message: &Message| match message.to_vec() {
         Ok(bytes) => bytes,
@@ -420,7 +417,7 @@ fn encode_truncated(mut message: Message, limit: usize) -> Vec<u8> {
     if bytes.len() <= limit {
         return bytes;
     }
-    // Additional records may be left out without a word.
+    // Additional records can be dropped without setting the TC flag.
     message.additionals.clear();
     let bytes = encode(&message);
     if bytes.len() <= limit {
@@ -429,7 +426,7 @@ fn encode_truncated(mut message: Message, limit: usize) -> Vec<u8> {
     message.metadata.truncation = true;
     let answers = std::mem::take(&mut message.answers);
     let mut best = encode(&message.truncate());
-    // Names are compressed, so sizes are only known by encoding.
+    // Because of name compression, the size is only known after encoding, so use binary search.
     let (mut fitting, mut too_many) = (0, answers.len());
     while fitting + 1 < too_many {
         let count = fitting.midpoint(too_many);

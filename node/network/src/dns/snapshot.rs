@@ -1,39 +1,39 @@
+//! An immutable snapshot of the Services and endpoints that cluster DNS serves.
+
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use crate::service::Protocol;
 
-/// Everything the server knows, at one moment. Making one costs time in
-/// proportion to the services; looking up does not.
+/// All DNS data at one point in time. Building it is linear in the number of Services, and lookups are indexed.
 #[derive(Debug, Clone, Default)]
 pub struct Snapshot {
-    /// Labels of the cluster's domain, lower case: `["cluster", "local"]`.
+    /// Lowercase labels of the cluster domain, such as `["cluster", "local"]`.
     domain: Vec<String>,
-    /// Namespace → name → service.
+    /// Services by namespace and name.
     services: BTreeMap<String, BTreeMap<String, ServiceRecord>>,
-    /// For reverse lookups.
+    /// Names by address, for reverse lookups.
     names: BTreeMap<IpAddr, Names>,
 }
 
-/// What an address is called, as labels below the domain.
+/// The PTR names of an address, as labels relative to the cluster domain.
 #[derive(Debug, Clone, Default)]
 struct Names {
-    /// By somebody's wish.
+    /// Names from a Service name or an explicit endpoint hostname.
     explicit: Vec<Vec<String>>,
-    /// Made of the address.
+    /// Names generated from the IP address.
     generated: Vec<Vec<String>>,
 }
 
-/// A Service as DNS shows it.
+/// The fields of a Service that DNS uses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServiceRecord {
     pub namespace: String,
     pub name: String,
     pub address: ServiceAddress,
-    /// `spec.ports`.
+    /// The Service's `spec.ports`.
     pub ports: Vec<PortRecord>,
-    /// The endpoints that are ready (all of them with
-    /// `publishNotReadyAddresses`); used for headless services only.
+    /// The ready endpoints, or all of them with `publishNotReadyAddresses`. Only used for headless Services.
     pub endpoints: Vec<EndpointRecord>,
 }
 
@@ -46,7 +46,7 @@ pub enum ServiceAddress {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PortRecord {
-    /// Empty for the one unnamed port.
+    /// The port name, which is empty for a Service's single unnamed port.
     pub name: String,
     pub protocol: Protocol,
     pub port: u16,
@@ -58,12 +58,12 @@ pub struct EndpointRecord {
     /// The endpoint's hostname in its EndpointSlice (the pod's
     /// `spec.hostname` where `spec.subdomain` names the service).
     pub hostname: Option<String>,
-    /// The endpoint slice's ports.
+    /// The ports of the endpoint's EndpointSlice.
     pub ports: Vec<PortRecord>,
 }
 
 impl EndpointRecord {
-    /// The label below the service's name.
+    /// Returns the endpoint's DNS label under its Service: its hostname, or else its dashed IP address.
     pub fn label(&self) -> String {
         self.hostname
             .as_ref()
@@ -76,7 +76,7 @@ pub(super) fn dashed(address: IpAddr) -> String {
 }
 
 impl Snapshot {
-    /// `domain` is the cluster's, such as `cluster.local`.
+    /// Builds a snapshot for the cluster domain `domain`, such as `cluster.local`.
     pub fn new(domain: &str, services: impl IntoIterator<Item = ServiceRecord>) -> Snapshot {
         let mut snapshot = Snapshot {
             domain: domain
@@ -133,7 +133,8 @@ impl Snapshot {
         self.services.contains_key(namespace)
     }
 
-    /// A pod may be in several headless services: those that give it a hostname name it, and where none does, all do.
+    /// Returns the PTR names of an address. A pod can be in several headless Services: names with an explicit hostname
+    /// are preferred, and all generated names are returned otherwise.
     pub(super) fn names_of(&self, address: IpAddr) -> Option<&[Vec<String>]> {
         let names = self.names.get(&address)?;
         Some(match names.explicit.is_empty() {

@@ -1,4 +1,4 @@
-//! Asking the node's own resolvers.
+//! Forwards DNS queries to the node's upstream resolvers.
 
 use std::io;
 use std::net::SocketAddr;
@@ -8,15 +8,14 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::timeout;
 
-/// Resolvers usually wait 5 s before they ask again: all upstreams have to
-/// have been tried by then.
+/// Timeout per upstream. Clients usually retry after 5 s, and all upstreams must have been tried by then.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// The most a DNS message can be.
+/// Maximum size of a DNS message.
 const MAX_MESSAGE_BYTES: usize = 65_535;
 
-/// The first upstream's answer to `query`, a whole message; `None` when none
-/// answers in time. The answer carries the query's identifier.
+/// Sends the encoded `query` to each upstream in order and returns the first response, which has the query's ID.
+/// Returns `None` if none responds in time.
 pub(super) async fn exchange(
     upstreams: &[SocketAddr],
     query: &[u8],
@@ -40,8 +39,8 @@ pub(super) async fn exchange(
 }
 
 async fn exchange_udp(upstream: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
-    // A socket a question: the kernel picks an unpredictable port, which with
-    // the identifier is what keeps forged answers out.
+    // Use a new socket per query. Its random source port, together with the query ID, protects against spoofed
+    // responses.
     let local: SocketAddr = if upstream.is_ipv4() {
         ([0, 0, 0, 0], 0).into()
     } else {
@@ -77,7 +76,7 @@ async fn exchange_tcp(upstream: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>>
     }
 }
 
-/// Same identifier, and marked as a response.
+/// Returns true if `response` has the query's ID and the QR flag set.
 fn is_response_to(response: &[u8], query: &[u8]) -> bool {
     response.len() >= 12
         && query.len() >= 12

@@ -1,9 +1,9 @@
-//! Reading the kernel's answers, attribute by attribute.
+//! Parses rtnetlink replies and their attributes.
 
 use super::{Link, ROUTE_PROTOCOL, Route};
 use crate::{Address, Cidr};
 
-/// `IFLA_*`, `RTA_*` of the kernel's headers, where answers are read.
+/// The `IFLA_*` and `RTA_*` constants from the kernel headers that are needed for parsing.
 const IFLA_IFNAME: u16 = 3;
 const IFLA_MTU: u16 = 4;
 const IFLA_IFALIAS: u16 = 20;
@@ -21,7 +21,7 @@ pub(crate) struct MessageHeader {
     pub sequence: u32,
 }
 
-/// The first netlink message of a datagram, its body, and what follows.
+/// Splits the first netlink message from a datagram. Returns its header, its body and the remaining bytes.
 pub(crate) fn split_message(bytes: &[u8]) -> Option<(MessageHeader, &[u8], &[u8])> {
     let length = u32::from_ne_bytes(bytes.get(..4)?.try_into().ok()?) as usize;
     let kind = u16::from_ne_bytes(bytes.get(4..6)?.try_into().ok()?);
@@ -69,7 +69,7 @@ pub(super) fn read_link(reply: &Reply) -> Option<Link> {
     Some(link)
 }
 
-/// Parses a route. With `own_table`, only routes of our protocol in that table are returned.
+/// Parses a route. If `own_table` is set, only routes in that table with Trireme's protocol number are returned.
 pub(super) fn read_route<A: Address>(reply: &Reply, own_table: Option<u8>) -> Option<Route<A>> {
     if reply.kind != libc::RTM_NEWROUTE {
         return None;

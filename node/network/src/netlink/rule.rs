@@ -8,7 +8,7 @@ use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use super::{Netlink, ROUTE_PROTOCOL, tolerate};
 use crate::{Address, Cidr, NetworkError};
 
-/// Priority of our rules: after the local table (0), and before the rules that administrators and VPNs add for
+/// Priority of Trireme's rules: after the local table (0), and before the rules that administrators and VPNs add for
 /// source-based routing, which commonly start at 100.
 const PRIORITY: u32 = 84;
 

@@ -1,9 +1,9 @@
-//! Ranges of numbers, which nft wants apart from each other.
+//! Union and subtraction of integer ranges. nftables requires the intervals of a set to be disjoint.
 
-/// The first and the last.
+/// An inclusive range: first and last value.
 pub(super) type Range = (u128, u128);
 
-/// What is in any of them, in order; neighbours are one.
+/// Returns the sorted union of the ranges, merging those that overlap or are adjacent.
 pub(super) fn union(mut ranges: Vec<Range>) -> Vec<Range> {
     ranges.sort_unstable();
     let mut all: Vec<Range> = Vec::new();
@@ -16,7 +16,7 @@ pub(super) fn union(mut ranges: Vec<Range>) -> Vec<Range> {
     all
 }
 
-/// What is in the range and in none of the others.
+/// Returns the parts of `range` that are not in any of `others`.
 pub(super) fn without(range: Range, others: Vec<Range>) -> Vec<Range> {
     let (mut next, last) = range;
     let mut remaining = Vec::new();
@@ -39,7 +39,7 @@ pub(super) fn without(range: Range, others: Vec<Range>) -> Vec<Range> {
 mod tests {
     use super::*;
 
-    /// All ranges at either end of the numbers.
+    /// Returns all ranges between values near 0 and near `u128::MAX`.
     fn small() -> Vec<Range> {
         let near = [0, 1, 2, 3, u128::MAX - 2, u128::MAX - 1, u128::MAX];
         let pairs = near.iter().flat_map(|a| near.iter().map(|b| (*a, *b)));

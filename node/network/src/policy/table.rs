@@ -1,4 +1,4 @@
-//! The table's text, for `nft -f`, and its elements.
+//! Renders the NetworkPolicy table as an `nft -f` script, and its set elements.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -9,24 +9,23 @@ use crate::elements::{Data, Element, register};
 use crate::pod::LINK_PREFIX;
 use crate::{Address, Cidr, Protocol};
 
-/// The table's name; its family is `ip`, and `ip6` for IPv6. Its text is written in `ip`'s words.
+/// The table's name, in the `ip` and `ip6` families. Scripts are written for `ip` and translated for IPv6.
 pub(super) const TABLE: &str = "trireme_policies";
 
-/// Declares the table so that deleting it succeeds where there is none.
+/// Deletes the table. It is declared first so that the deletion succeeds if it does not exist.
 pub(super) const REMOVE: &str = "table ip trireme_policies\ndelete table ip trireme_policies\n";
 
-/// Bits of `ct state`, of linux/netfilter/nf_conntrack_common.h: packets of a connection that was let through, and errors
-/// that belong to one.
+/// The `ct state` bits for `established` and `related`, from `linux/netfilter/nf_conntrack_common.h`.
 const ESTABLISHED_OR_RELATED: u8 = 2 | 4;
 
-/// An element's key, in the set that its variant names; those of one set are neighbours.
+/// The key of a set element. The variant determines the set, and keys of one set sort together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Key<A> {
-    /// Its value is the number of the pod's gate.
+    /// An isolated pod. The element's value is the index of its policy chain.
     Isolated(Direction, A),
-    /// What a pod sends to itself through a service.
+    /// Hairpin traffic, which a pod sends to itself through a Service.
     Hairpin(A),
-    /// By gate and policy.
+    /// A selected pod, by chain index and policy index.
     Pod(usize, usize, A),
     Member(usize, A),
     Port(usize, A, u16),
@@ -86,7 +85,7 @@ pub(super) fn element<A: Address>(key: &Key<A>, gate: Option<usize>) -> Element 
     }
 }
 
-/// The whole table in place of the one that is there; none where there are no rules.
+/// Returns a script that replaces the whole table, or only deletes it if `rules` is empty.
 pub(super) fn script<A: Address>(
     rules: &str,
     elements: &BTreeMap<Key<A>, Option<usize>>,
@@ -115,7 +114,7 @@ pub(super) fn script<A: Address>(
     A::translate_rules(script)
 }
 
-/// Sets without their elements, and chains: what changes with policies alone.
+/// Returns the chains and the empty set declarations, which change only when the policies do.
 pub(super) fn rules<A: Address>(policies: &Policies<A>) -> String {
     let mut text = format!("table ip {TABLE} {{\n");
     let mut set = |kind: &str, name: &str, of: &str| {
@@ -138,7 +137,7 @@ pub(super) fn rules<A: Address>(policies: &Policies<A>) -> String {
     for (number, gate) in policies.chains.iter().enumerate() {
         write_policy_chain(&mut text, number, gate);
     }
-    // Who sends under an address that is not his would meet the policies of another, or none.
+    // Drop spoofed source addresses, which would otherwise be evaluated against another pod's policies, or none.
     let _ = write!(
         text,
         "\tchain leaving {{
@@ -186,7 +185,7 @@ fn write_policy_chain<A: Address>(text: &mut String, number: usize, gate: &Polic
     }
 }
 
-/// Conditions of which one has to hold; an empty one always does.
+/// Returns alternative nft matches for the peers. An empty string matches everything.
 fn peers_text<A: Address>(peers: Option<&Peers<A>>, field: &str) -> Vec<String> {
     let Some(peers) = peers else {
         return vec![String::new()];
@@ -213,7 +212,7 @@ fn peers_text<A: Address>(peers: Option<&Peers<A>>, field: &str) -> Vec<String> 
     found
 }
 
-/// Likewise.
+/// Returns alternative nft matches for the ports. An empty string matches everything.
 fn ports_text<A>(allow_rule: &AllowRule<A>) -> Vec<String> {
     let Some(ports) = &allow_rule.ports else {
         return vec![String::new()];
@@ -320,7 +319,7 @@ add element ip trireme_policies port_0 { 10.42.0.2 . 53, }
             ),
             "{script}"
         );
-        // Another pod is no other rule.
+        // Adding a pod does not change the rules.
         policies.chains[0].policies[0].pods.insert(address(4));
         assert_eq!(rules(&policies), text);
     }

@@ -1,4 +1,4 @@
-//! From services to map elements.
+//! Computes the desired nftables map elements from Service rules.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -7,8 +7,7 @@ use super::table::{Chain, Clients, Lookup, Selection};
 use super::{Affinity, Endpoint, Protocol, ServiceRule};
 use crate::{Address, Cidr};
 
-/// Where a service is reached: at an address of its own, or by a port of
-/// every address that the node has.
+/// A Service frontend: a specific address and port or, without an address, a node port on all of the node's addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Front<A> {
     pub address: Option<A>,
@@ -27,22 +26,22 @@ impl<A: Address> Front<A> {
     }
 }
 
-/// An element's key, in the map its variant names.
+/// The key of an element. The variant determines the nftables map or set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Key<A> {
     Front(Front<A>),
-    /// At an address that counts only while the node has it.
+    /// A `hostPort` on a `hostIP`, which applies only while the node has that address.
     HostPort(Front<A>),
-    /// The endpoint of a number.
+    /// Maps an endpoint index to the endpoint.
     Endpoint(Front<A>, u32),
-    /// The mark of a number, where clients stick to their endpoints.
+    /// Maps an endpoint index to its affinity mark, for session affinity.
     AffinityMark(Front<A>, u32),
-    /// The endpoint of a mark.
+    /// Maps an affinity mark to the endpoint.
     MarkedEndpoint(Front<A>, u32),
     Hairpin(A),
-    /// A port of every address that is served at the loopback address, too.
+    /// A node port that is also served on the loopback address.
     Loopback(Protocol, u16),
-    /// An address on which nothing is served but what services have there.
+    /// An address that is used only by Services, so traffic to any other port is rejected.
     ServiceOnly(A),
 }
 
@@ -82,7 +81,7 @@ pub(super) enum Value<A> {
     Goto(Chain),
     Endpoint(A, u16),
     Mark(u32),
-    /// Of a set: being there is all.
+    /// A set element, which has no value.
     Member,
 }
 
@@ -95,7 +94,7 @@ impl<A> Value<A> {
     }
 }
 
-/// An address and port that only some may reach.
+/// A load balancer address and port restricted by `loadBalancerSourceRanges`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct SourceFilter<A> {
     pub address: A,
@@ -106,27 +105,27 @@ pub(super) struct SourceFilter<A> {
 
 #[derive(Debug)]
 pub(super) struct Desired<A> {
-    /// What all else is made of.
+    /// The Service rules from which the other fields are derived.
     pub rules: Vec<Arc<ServiceRule<A>>>,
     pub elements: BTreeMap<Key<A>, Value<A>>,
     pub source_filters: Vec<SourceFilter<A>>,
     pub conflicts: Vec<String>,
 }
 
-/// How a front's endpoints are chosen.
+/// How an endpoint is selected for a frontend.
 #[derive(Clone, Copy)]
 struct Choice<'a, A> {
     candidates: &'a [Endpoint<A>],
     selection: Selection,
     clients: Clients,
-    /// Where there is none.
+    /// The chain to use if there are no endpoints to select from.
     no_endpoints: Chain,
 }
 
 impl<A: Address> Desired<A> {
-    /// Where two rules claim one address and port, the one that it was allocated to (as a cluster IP or load balancer
-    /// address) wins, otherwise the earlier one. Any user who can create a Service chooses its `externalIPs`,
-    /// and must not take another Service's traffic with them (CVE-2020-8554).
+    /// Computes the desired state. If two rules claim the same address and port, the one that it was allocated to (as a
+    /// cluster IP or load balancer address) wins, otherwise the earlier one. Any user who can create a Service chooses
+    /// its `externalIPs`, and must not take another Service's traffic with them (CVE-2020-8554).
     pub fn new(rules: Vec<Arc<ServiceRule<A>>>) -> Desired<A> {
         let mut desired = Desired {
             rules: Vec::new(),
@@ -155,8 +154,7 @@ impl<A: Address> Desired<A> {
                 Affinity::ClientIp { timeout_s } => Selection::Sticky { timeout_s },
             },
             clients: Clients::All,
-            // Nobody in the cluster is refused for where he is: no local
-            // endpoint means the packet is dropped, as Kubernetes has it.
+            // As in kube-proxy, reject if the Service has no endpoints at all, but drop if it only lacks local ones.
             no_endpoints: if all.is_empty() {
                 Chain::Reject
             } else {
@@ -165,7 +163,8 @@ impl<A: Address> Desired<A> {
         };
         let (candidates, clients) = match (rule.external_local, local.as_slice()) {
             (false, _) => (all, Clients::Masqueraded),
-            // No load balancer stands between this node's own and the address, that could take them to another node.
+            // Traffic from this node and its pods does not pass through a load balancer that could pick another node,
+            // so send it to remote endpoints.
             (true, []) => (all, Clients::NodeLocal),
             (true, local) => (local, Clients::All),
         };
@@ -217,7 +216,7 @@ impl<A: Address> Desired<A> {
             .extend(members(rule).map(|key| (key, Value::Member)));
     }
 
-    /// From a front, which `key` has, to its endpoints.
+    /// Adds the elements that route the frontend in `key` to its endpoints.
     fn add_frontend(&mut self, rule: &ServiceRule<A>, key: Key<A>, choice: Choice<'_, A>) {
         let (Key::Front(front) | Key::HostPort(front)) = key else {
             return;
@@ -259,13 +258,13 @@ impl<A: Address> Desired<A> {
     }
 }
 
-/// A rule's endpoints on this node.
+/// Returns a rule's endpoints on this node.
 fn local<A>(rule: &ServiceRule<A>) -> impl Iterator<Item = &Endpoint<A>> {
     let local = rule.endpoints.iter().filter(|endpoint| endpoint.local);
     local.chain(&rule.local_only_endpoints)
 }
 
-/// What a rule puts into sets.
+/// Returns the set elements that a rule contributes.
 pub(super) fn members<A: Address>(rule: &ServiceRule<A>) -> impl Iterator<Item = Key<A>> {
     let at_loopback = rule.node_port.filter(|_| rule.at_loopback);
     let loopback = at_loopback.map(|port| Key::Loopback(rule.protocol, port));
@@ -274,15 +273,15 @@ pub(super) fn members<A: Address>(rule: &ServiceRule<A>) -> impl Iterator<Item =
     loopback.into_iter().chain(sole).chain(hairpins)
 }
 
-/// An odd number without a pattern, from the golden ratio: the highest bits of its products depend on all bits of what it
-/// is multiplied by.
+/// Multiplier for Fibonacci hashing: an odd constant derived from the golden ratio. The high bits of a product depend
+/// on all bits of the input.
 const HASH_MULTIPLIER: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
 
-/// What an endpoint is remembered by, whichever others there are.
+/// Returns the affinity mark of an endpoint. It does not depend on the other endpoints.
 fn mark<A: Address>(address: A, port: u16) -> u32 {
     let mut number = address.number();
     if A::BITS > 32 {
-        // Two endpoints that get the same mark share their clients.
+        // If two endpoints' marks collide, they share their clients.
         number = number.wrapping_mul(HASH_MULTIPLIER) >> 96;
     }
     number as u32 ^ (u32::from(port) << 16)

@@ -1,4 +1,4 @@
-//! From one list of rules to the next: where few of thousands change, only their elements are made anew.
+//! Incremental updates of the desired state. If a few of thousands of rules change, only their elements are recomputed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use super::ServiceRule;
 use super::desired::{Desired, Key, Value, members};
 use crate::Address;
 
-/// Elements that go, and those that come; one with another value is in both.
+/// The elements to remove and to add. An element whose value changes is in both lists.
 pub(super) struct Difference<A> {
     pub removed: Vec<(Key<A>, Value<A>)>,
     pub added: Vec<(Key<A>, Value<A>)>,
@@ -26,7 +26,7 @@ impl<A: Address> Difference<A> {
     }
 }
 
-/// What one has and the other has not, or has otherwise.
+/// Returns the elements of `one` that are missing from `other` or have a different value there.
 fn missing_from<A: Address>(
     one: &BTreeMap<Key<A>, Value<A>>,
     other: &BTreeMap<Key<A>, Value<A>>,
@@ -37,7 +37,7 @@ fn missing_from<A: Address>(
 }
 
 impl<A: Address> Desired<A> {
-    /// Becomes what [`Desired::new`] makes of `rules`.
+    /// Updates the state to equal [`Desired::new`] for `rules`, and returns the difference.
     pub fn update(&mut self, rules: Vec<Arc<ServiceRule<A>>>) -> Difference<A> {
         let Some(difference) = self.partial_diff(&rules) else {
             let old = std::mem::replace(self, Desired::new(rules));
@@ -51,7 +51,8 @@ impl<A: Address> Desired<A> {
         difference
     }
 
-    /// By the rules from the first that differs to the last; nothing where these claim what others have, too.
+    /// Computes the difference from only the span between the first and last changed rule. Returns `None` if a full
+    /// recomputation is needed, for example because those rules conflict with others.
     fn partial_diff(&self, rules: &[Arc<ServiceRule<A>>]) -> Option<Difference<A>> {
         let pairs = self.rules.iter().zip(rules);
         let first = pairs.take_while(|(old, new)| old == new).count();
@@ -62,7 +63,7 @@ impl<A: Address> Desired<A> {
 
         let exists = |key: &Key<A>| self.elements.contains_key(key);
         let belongs_to_other_rule = |key: &Key<A>| exists(key) && !old.elements.contains_key(key);
-        // A pod's port at a service's address has its endpoints under the same keys.
+        // A host port on a Service's address stores its endpoints under the same keys as the Service.
         let is_contested = |key: &Key<A>| match *key {
             Key::Front(front) | Key::HostPort(front) => {
                 belongs_to_other_rule(&Key::Front(front))
@@ -78,7 +79,7 @@ impl<A: Address> Desired<A> {
             return None;
         }
 
-        // Several rules may want the same member of a set.
+        // Several rules can contribute the same set element.
         let mut difference = Difference::between(&old, &new);
         let is_member = |(_, value): &(Key<A>, Value<A>)| *value == Value::Member;
         if difference.removed.iter().any(is_member) {
@@ -110,13 +111,13 @@ mod tests {
             ((self.0 >> 33) % u64::from(bound)) as u8
         }
 
-        /// An address, once in so many times.
+        /// Returns a random address with probability `1 / times`, and otherwise none.
         fn maybe_address(&mut self, times: u8, third: u8) -> Vec<Ipv4Addr> {
             let address = Ipv4Addr::new(10, 0, third, self.below(6));
             Vec::from_iter((self.below(times) == 0).then_some(address))
         }
 
-        /// Out of few addresses and ports, so that rules meet.
+        /// Generates a rule from a small pool of addresses and ports, so that rules conflict.
         fn rule(&mut self) -> Arc<ServiceRule> {
             let endpoints = (0..self.below(4)).map(|_| Endpoint {
                 address: Ipv4Addr::new(10, 42, 0, self.below(5)),

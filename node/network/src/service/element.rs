@@ -1,4 +1,4 @@
-//! Map elements as the kernel takes them.
+//! Encodes Service map elements in the kernel's binary format.
 
 use super::desired::{Front, Key, Value};
 use crate::Address;
@@ -8,7 +8,7 @@ pub(super) fn element<A: Address>(key: &Key<A>, value: &Value<A>) -> Element {
     let data = match value {
         Value::Member => Data::Member,
         Value::Goto(chain) => Data::Goto(chain.to_string()),
-        // Marks and drawn numbers are the kernel's own, in its own byte order.
+        // Marks and endpoint indexes are generated in the kernel, so they use host byte order.
         Value::Mark(mark) => Data::Value(mark.to_ne_bytes().to_vec()),
         Value::Endpoint(address, port) => {
             let mut data = Vec::with_capacity(20);

@@ -1,5 +1,5 @@
-//! Ports of pods at 127.0.0.1. What leaves by a pod's link with that address, or comes back to it, the kernel drops unless
-//! the link is told otherwise; the table's chain `from_elsewhere` keeps the address this machine's own all the same.
+//! Host ports on 127.0.0.1. The kernel drops loopback addresses on a pod's veth unless `route_localnet` is set there.
+//! The table's `from_elsewhere` chain still blocks loopback addresses in packets from other interfaces.
 
 use std::borrow::Borrow;
 use std::collections::BTreeSet;
@@ -11,7 +11,8 @@ use crate::netlink::Netlink;
 use crate::pod::LINK_PREFIX;
 use crate::{Address, NetworkError};
 
-/// Tells the links of pods that are served there. What fails is tried again with the next change of any rule.
+/// Sets `route_localnet` on the veths of pods that are served on 127.0.0.1. Failures are retried on the next rule
+/// change.
 pub(super) fn enable<A: Address, R: Borrow<ServiceRule<A>>>(rules: &[R]) {
     let served = rules.iter().map(Borrow::borrow).filter(|rule| {
         let at_all = rule.at_loopback && rule.node_port.is_some();
@@ -34,7 +35,7 @@ fn set_route_localnet<A: Address>(pods: &BTreeSet<A>) -> Result<(), NetworkError
         let Some(route) = netlink.route_to(*pod)? else {
             continue;
         };
-        // Never one that others than pods send on.
+        // Only change pod veths, never an interface that carries other traffic.
         if let Some(link) = netlink.link_by_index(route.link)?
             && link.name.starts_with(LINK_PREFIX)
         {

@@ -1,11 +1,11 @@
-//! Running `nft`.
+//! Runs the `nft` command.
 
 use std::io::Write;
 use std::process::{Command, Stdio};
 
 use crate::{Address, NetworkError};
 
-/// Applies a script in one transaction: all of it or nothing.
+/// Applies an nft script as one atomic transaction.
 pub(crate) fn apply(what: &'static str, script: &str) -> Result<(), NetworkError> {
     let missing = |source| NetworkError::NftMissing { source };
     let mut child = Command::new("nft")
@@ -15,7 +15,7 @@ pub(crate) fn apply(what: &'static str, script: &str) -> Result<(), NetworkError
         .stderr(Stdio::piped())
         .spawn()
         .map_err(missing)?;
-    // nft reads everything before it answers, so writing first cannot block.
+    // nft reads all of its input before it writes any output, so writing first cannot deadlock.
     let written = match child.stdin.take() {
         Some(mut stdin) => stdin.write_all(script.as_bytes()),
         None => Ok(()),
@@ -28,8 +28,7 @@ pub(crate) fn apply(what: &'static str, script: &str) -> Result<(), NetworkError
     written.map_err(missing)
 }
 
-/// The elements of a map in a family's table, as nft prints and reads them;
-/// empty where there are none, or no such map.
+/// Returns the elements of a map in nft syntax. The result is empty if the map is empty or does not exist.
 pub(crate) fn elements<A: Address>(table: &str, map: &str) -> String {
     let listed = Command::new("nft")
         .args(["list", "map", A::NFT_FAMILY, table, map])

@@ -1,4 +1,4 @@
-//! The table's text, for `nft -f`.
+//! Renders the Service table as an `nft -f` script.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Write};
@@ -11,55 +11,52 @@ use crate::pod::{LINK_PREFIX, POD_GATEWAY};
 use crate::route::VXLAN_INTERFACE;
 use crate::{Address, Cidr, return_path};
 
-/// The table's name; its family is `ip`, and `ip6` for IPv6. Its text is written in `ip`'s words.
+/// The table's name, in the `ip` and `ip6` families. Scripts are written for `ip` and translated for IPv6.
 pub(super) const TABLE: &str = "trireme";
 
-/// Declares the table so that deleting it succeeds where there is none.
+/// Deletes the table. It is declared first so that the deletion succeeds if it does not exist.
 pub(super) const REMOVE: &str = "table ip trireme\ndelete table ip trireme\n";
 
-/// The bit of the packet mark that asks for this node's address as source,
-/// so that the answer comes back the same way.
+/// The packet mark bit that requests SNAT to the node's address, so that replies return through this node.
 const MASQUERADE_MARK: &str = "0x4000";
 
-/// Whom each client has met last, with timeouts; the chains write it.
+/// Name of the session affinity map, in which the chains record each client's last endpoint with a timeout.
 pub(super) const AFFINITY: &str = "affinity";
-/// Clients that are remembered at once, 6 MiB of them; whoever is not drawn by
-/// a hash of his address, which changes with the endpoints.
+/// Maximum number of session affinity entries (6 MiB). Further clients are load-balanced without affinity.
 const MAX_AFFINITY_ENTRIES: u32 = 65_536;
-/// What a client of a service is known by there.
+/// The key that identifies a client of a Service in the affinity map.
 const CLIENT: &str = "ip saddr . ip daddr . meta l4proto . th dport";
 const CLIENT_TYPE: &str = "type ipv4_addr . ipv4_addr . inet_proto . inet_service : mark";
 
-/// Where a drawn number is looked up.
+/// Selects the maps in which an endpoint index is looked up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Lookup {
     Address,
     NodePort,
 }
 
-/// How a number is drawn.
+/// How an endpoint is selected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Selection {
     Random,
-    /// Whom the client met last, if that was no longer ago; otherwise from its
-    /// address, the same on every node.
+    /// Session affinity: the client's previous endpoint if it connected within the timeout, and otherwise a random one.
     Sticky {
         timeout_s: u32,
     },
 }
 
-/// Who is led on, and under which address.
+/// Which clients are forwarded, and with which source address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Clients {
-    /// All, under their own.
+    /// All clients, keeping their source address.
     All,
-    /// All, under this node's.
+    /// All clients, SNATed to the node's address.
     Masqueraded,
-    /// This node and its pods; others' packets are dropped.
+    /// Only this node and its pods. Other clients' packets are dropped.
     NodeLocal,
 }
 
-/// A chain that map elements lead to.
+/// A chain that verdict map elements jump to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Chain {
     Reject,
@@ -139,18 +136,18 @@ impl Chain {
                         "{first}{mark}dnat ip to {front} . numgen random mod {count} map @{endpoints}"
                     );
                 };
-                // A rule ends where it finds nothing, and the next one goes on.
+                // A rule stops at a failed map lookup, and evaluation continues with the next rule.
                 let keep =
                     format!("update @{AFFINITY} {{ {CLIENT} timeout {timeout_s}s : ct mark }}");
                 let dnat = format!("dnat ip to {front} . ct mark map @{marked}");
-                // Who was forgotten meets anybody, as who is new does.
+                // A client whose entry expired gets a random endpoint, like a new client.
                 let number = format!("numgen random mod {count}");
                 let rules = [
                     format!("{first}{mark}ct mark set {CLIENT} map @{AFFINITY} {keep} {dnat}"),
-                    // Met last is one that is gone.
+                    // The client's previous endpoint was removed, so delete its entry.
                     format!("delete @{AFFINITY} {{ {CLIENT} : ct mark }}"),
                     format!("{mark}ct mark set {front} . {number} map @{draws} {keep} {dnat}"),
-                    // No more clients can be remembered.
+                    // Fallback if the affinity map is full.
                     dnat,
                 ];
                 rules.join("\n\t\t")
@@ -159,20 +156,20 @@ impl Chain {
     }
 }
 
-/// Up to how many endpoints there are chains, by what else tells chains apart.
+/// The set of load-balancing chains: for each kind of chain, the highest endpoint count that has one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Chains {
     ceilings: BTreeMap<(Lookup, Selection, Clients), u32>,
 }
 
-/// Chains made for a start: few services have more endpoints, and sixteen
-/// chains of each kind take the kernel no measurable time. Those for clients
-/// that stick, and for this node's own, are made when a service asks for them.
+/// Minimum endpoint count for which chains are created in advance. Few Services have more endpoints, and sixteen chains
+/// per kind cost no measurable time. Chains for session affinity and for node-local clients are only created when a
+/// Service needs them.
 const MIN_CEILING: u32 = 16;
 
 impl Chains {
-    /// Chains for `needed` and for growth: a new table each time the number
-    /// of a service's endpoints doubles.
+    /// Returns the chains for `needed`, with headroom, so that the table is only rebuilt when a Service's endpoint
+    /// count doubles.
     pub fn for_all(needed: impl IntoIterator<Item = Chain>) -> Chains {
         let mut ceilings = BTreeMap::new();
         for lookup in [Lookup::Address, Lookup::NodePort] {
@@ -197,7 +194,7 @@ impl Chains {
         Chains { ceilings }
     }
 
-    /// Whether every chain of `other` is among these.
+    /// Returns true if this set includes every chain of `other`.
     pub fn covers(&self, other: &Chains) -> bool {
         other
             .ceilings
@@ -219,7 +216,7 @@ impl Chains {
     }
 }
 
-/// The whole table in place of the one that is there.
+/// Returns a script that replaces the whole table.
 pub(super) fn script<A: Address>(
     config: &ServiceRulesConfig<A>,
     chains: &Chains,
@@ -315,7 +312,7 @@ pub(super) fn script<A: Address>(
     }
     script.push_str("\t}\n");
     let guarded = write_source_filters(&mut script, guards);
-    // The node may speak from an address to which others know no way back.
+    // Masquerade the node's own traffic, because other nodes may have no route back to its source address.
     let _ = write!(
         script,
         "\tchain own_clients {{
@@ -331,17 +328,19 @@ pub(super) fn script<A: Address>(
     let is_ipv4 = A::FAMILY == Ipv4Addr::FAMILY;
     let unknown = match is_ipv4 {
         true => "forward priority 0",
-        // What has no way on is not forwarded, and its sender hears of that late.
+        // Reject IPv6 before routing, because unroutable packets never reach the `forward` hook and their sender would
+        // only learn of that late.
         false => "prerouting priority -90",
     };
     let marked = format!("meta mark & {MASQUERADE_MARK} == {MASQUERADE_MARK}");
-    // To an address of the pods' range only nodes know the way back.
+    // If the node's address is in the pod CIDR, only cluster nodes can route back to it, so masquerade other
+    // destinations.
     let outside_cluster = match pod_cidr.contains(*node_ip) {
         true => format!("\t\t{marked} ip daddr != {cluster_cidr} masquerade\n"),
         false => String::new(),
     };
     let return_mark = format!("meta mark set meta mark | {:#x}", return_path::MARK);
-    // The peer returns replies through the tunnel only for pod addresses and this node's own.
+    // The peer routes replies through the tunnel only for pod addresses and this node's primary address.
     let unroutable_source =
         format!("oifname \"{VXLAN_INTERFACE}\" ip saddr != {cluster_cidr} ip saddr != {node_ip}");
     // The chain `pod_leaks` drops what would leave with a pod address: invalid packets bypass NAT, and packets for a
@@ -413,8 +412,8 @@ pub(super) fn script<A: Address>(
     A::translate_rules(script)
 }
 
-/// Keys of elements that rules write have at most 16 bytes with nft 1.0. A client of IPv6 has more, and is known by two
-/// hashes instead: who had both in common with another would be led to where that one was.
+/// Replaces the IPv6 affinity key with two hashes of it, because nft 1.0 limits the keys of dynamically added elements
+/// to 16 bytes. Clients for which both hashes collide share an endpoint.
 fn hash_affinity_keys(script: &str) -> String {
     let hash = |seed: u8| format!("jhash {CLIENT} mod {} seed {seed}", u32::MAX);
     script
@@ -422,16 +421,17 @@ fn hash_affinity_keys(script: &str) -> String {
         .replace(CLIENT_TYPE, "typeof @nh,64,32 . @nh,96,32 : ct mark")
 }
 
-/// Who may reach the guarded addresses; answers the rules that keep all others away.
+/// Writes the sets for `loadBalancerSourceRanges` and returns the rules that drop all other sources.
 ///
-/// Each protocol has its own sets. In a key with ranges, nft 1.0 would have the protocol's one byte swapped, which newer kernels refuse.
+/// Each protocol has its own sets. In an interval key, nft 1.0 would byte-swap the one-byte protocol field, which newer
+/// kernels reject.
 fn write_source_filters<A: Address>(script: &mut String, guards: &[SourceFilter<A>]) -> String {
     let mut by_protocol = BTreeMap::<_, (String, String)>::new();
     for guard in guards {
         let (guarded, allowed) = by_protocol.entry(guard.protocol.number()).or_default();
         let frontend = format!("{} . {}", guard.address, guard.port);
         let _ = write!(guarded, " {frontend},");
-        // Ranges within others are refused by the kernel.
+        // The kernel rejects overlapping intervals, so omit CIDRs that are contained in others.
         let inner = |own: &Cidr<A>| {
             let wider =
                 |other: &&Cidr<A>| other.prefix() < own.prefix() && other.contains(own.network());

@@ -1,5 +1,5 @@
-//! Machines, nodes and pods in namespaces of their own. Everything hangs below
-//! one "machine" namespace, so the test's host never sees any of it.
+//! Test fixture that simulates hosts, nodes and pods with network namespaces. Everything is attached to one "machine"
+//! namespace, so the real host is not affected.
 #![allow(dead_code)]
 
 use std::io::{Read, Write};
@@ -20,7 +20,7 @@ pub fn ip(text: &str) -> Ipv4Addr {
     text.parse().unwrap()
 }
 
-/// Whether the test can run at all; says so when it cannot.
+/// Returns true if running as root. Otherwise prints that the test is skipped.
 pub fn is_root() -> bool {
     let root = nix::unistd::geteuid().is_root();
     if !root {
@@ -57,7 +57,7 @@ impl Lab {
         .unwrap();
     }
 
-    /// A namespace behind the bridge.
+    /// Creates a network namespace attached to `bridge`.
     pub fn host(
         &mut self,
         name: &str,
@@ -84,7 +84,7 @@ impl Lab {
         self.node_in(name, namespace, cidr(address).address())
     }
 
-    /// One without IPv4, alone behind a new bridge whose address is its gateway.
+    /// Creates an IPv6-only node on its own new bridge, whose address is the node's gateway.
     pub fn node_of_ipv6(
         &mut self,
         bridge: &str,
@@ -162,7 +162,7 @@ impl Drop for Node {
     }
 }
 
-/// Serves TCP on a namespace's port: tells its name and the client's address.
+/// Serves TCP on a port in a namespace, replying with `name` and the client's address.
 pub fn serve_tcp(namespace: &Path, port: u16, name: &'static str) {
     let listener = run_in(namespace, || {
         TcpListener::bind((Ipv4Addr::UNSPECIFIED, port))
@@ -178,7 +178,7 @@ pub fn serve_tcp(namespace: &Path, port: u16, name: &'static str) {
     });
 }
 
-/// Answers every datagram with its name.
+/// Serves UDP on a port in a namespace, replying to every datagram with `name`.
 pub fn serve_udp(namespace: &Path, port: u16, name: &'static str) {
     let socket = run_in(namespace, || UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port)))
         .unwrap()
@@ -191,7 +191,7 @@ pub fn serve_udp(namespace: &Path, port: u16, name: &'static str) {
     });
 }
 
-/// What the server says, as (its name, the client's address it saw).
+/// Connects to a test server and returns its name and the client address that it saw.
 pub fn call(namespace: &Path, address: &str, port: u16) -> std::io::Result<(String, String)> {
     let address = SocketAddr::new(address.parse().unwrap(), port);
     run_in(namespace, || {

@@ -1,4 +1,4 @@
-//! Sessions in which a pod stops reading one connection.
+//! Tests of port-forward sessions in which the pod stops reading one connection.
 
 use std::sync::Mutex;
 
@@ -64,7 +64,7 @@ async fn a_stalled_connection_is_closed_when_it_blocks_another() {
     let read = timeout(2 * STALL_TIMEOUT, other.read_exact(&mut received));
     read.await.unwrap().unwrap();
     assert_eq!(&received, b"hello");
-    // Each of the four channels begins with its port.
+    // Skip the initial port message on each of the four channels.
     let report = client.skip(4).next().await.unwrap().unwrap().into_data();
     assert_eq!(report[0], 1);
     assert!(String::from_utf8_lossy(&report).contains("the pod read no data for 20 s"));

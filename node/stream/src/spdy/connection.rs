@@ -1,4 +1,4 @@
-//! A connection: one loop that reads frames, one that writes them.
+//! A server-side SPDY connection, with one loop that reads frames and one that writes them.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -21,50 +21,49 @@ use super::frame::{
 use super::header::{Decoder, Encoder};
 use super::stream::{INITIAL_WINDOW_BYTES, SendState, Stream, StreamSender, Window};
 
-/// Streams at once: port-forward takes two a connection, browsers behind it
-/// rarely more than a few dozen.
+/// Maximum concurrent streams. Port forwarding uses two per connection, and a browser rarely opens more than a few
+/// dozen connections.
 const MAX_STREAMS: usize = 512;
-/// Control frames carry headers of at most a few hundred bytes.
+/// Maximum size of a control frame. Real ones carry at most a few hundred bytes of headers.
 const MAX_CONTROL_BYTES: usize = 64 * 1024;
-/// Data frames may be 16 MiB: they are handed on in pieces of this size.
+/// Data frames can be up to 16 MiB, so they are delivered in chunks of this size.
 const CHUNK_BYTES: usize = 32 * 1024;
-/// Pieces of one stream that wait for their reader. When they are used up the
-/// whole connection waits: the protocol, as it is spoken, has no other way.
+/// Chunks queued per stream. A full queue blocks the whole connection, because Kubernetes clients do not implement
+/// per-stream flow control.
 const QUEUED_CHUNKS: usize = 16;
-/// Frames that wait to be written.
+/// Capacity of the outgoing frame queue.
 const QUEUED_FRAMES: usize = 16;
-/// Streams that wait to be accepted.
+/// Capacity of the queue of streams waiting to be accepted.
 const QUEUED_STREAMS: usize = 16;
-/// How long our last words may take to go to a peer that has closed.
+/// Timeout for flushing the final frames to a peer that has closed its side.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 const SETTINGS_INITIAL_WINDOW: u32 = 7;
 
 struct Entry {
-    /// `None` when the client has closed its half.
+    /// `None` once the client has half-closed the stream.
     data: Option<mpsc::Sender<Bytes>>,
     window: Arc<Window>,
     reset: CancellationToken,
-    /// We have closed ours.
+    /// True once the server has half-closed the stream.
     finished: bool,
 }
 
 type Streams = Arc<Mutex<BTreeMap<u32, Entry>>>;
 
 fn lock(streams: &Streams) -> MutexGuard<'_, BTreeMap<u32, Entry>> {
-    // Nothing that holds it can panic between two changes.
+    // Ignore poisoning, because no holder can panic in the middle of an update.
     streams.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The server's end of a connection.
+/// The server side of a SPDY connection.
 pub(crate) struct Connection {
     accepted: mpsc::Receiver<Stream>,
     shared: Arc<SendState>,
 }
 
 impl Connection {
-    /// The connection, and the future that drives it; that one ends when both
-    /// sides have closed.
+    /// Returns the connection and the future that drives it. The future completes when both sides have closed.
     pub fn serve<Io>(io: Io) -> (Connection, impl Future<Output = ()>)
     where
         Io: AsyncRead + AsyncWrite + Send,
@@ -93,7 +92,7 @@ impl Connection {
             let (input, output) = tokio::io::split(io);
             let reader = async {
                 let result = frame_reader.run(input).await;
-                // Whoever sends, waits or reads learns that nobody is there.
+                // Wake all tasks that are sending, receiving or waiting for a window, so that they see the disconnect.
                 disconnected.cancel();
                 for entry in lock(&streams).values_mut() {
                     entry.data = None;
@@ -115,17 +114,17 @@ impl Connection {
         (Connection { accepted, shared }, driver)
     }
 
-    /// The next stream the client opens; `None` when it is gone.
+    /// Returns the next stream that the client opens, or `None` if it has disconnected.
     pub async fn accept(&mut self) -> Option<Stream> {
         self.accepted.recv().await
     }
 
-    /// Cancelled when the client is gone.
+    /// Returns a token that is cancelled when the client disconnects.
     pub fn disconnected(&self) -> CancellationToken {
         self.shared.disconnected.clone()
     }
 
-    /// Says goodbye after everything that was sent before.
+    /// Sends GOAWAY after all previously queued frames.
     pub async fn close(self) {
         let frame = Frame::GoAway {
             last_stream: 0,
@@ -234,7 +233,7 @@ impl FrameReader {
                     let mut body = vec![0; length];
                     input.read_exact(&mut body).await?;
                     if kind == GOAWAY {
-                        // The client opens no more streams; those there go on.
+                        // The client will open no more streams, but existing ones continue.
                         continue;
                     }
                     if let Err(reason) = self.control(kind, flags, &body).await {
@@ -278,7 +277,7 @@ impl FrameReader {
             remaining -= chunk.len();
             let bytes = chunk.len() as u32;
             if let Some(sender) = &sender {
-                // Fails when its reader has had enough: dropped, as if read.
+                // If the receiver was dropped, discard the data but still update the window.
                 let _ = sender.send(chunk.freeze()).await;
                 self.put(Frame::WindowUpdate { stream, bytes }).await;
             }
@@ -311,7 +310,7 @@ impl FrameReader {
             SYN_STREAM => {
                 let stream = number(0)? & 0x7fff_ffff;
                 let block = body.get(10..).ok_or("truncated SYN_STREAM frame")?;
-                // Decoded whether accepted or not: all blocks are one stream.
+                // Decode the headers even if the stream is rejected, because all header blocks share one zlib stream.
                 let headers = self
                     .headers
                     .decode(block)
@@ -347,7 +346,7 @@ impl FrameReader {
                     window,
                     reset,
                 };
-                // Fails when the session is over.
+                // The send fails if the session has ended.
                 let _ = self
                     .accept
                     .send(Stream {
@@ -365,7 +364,7 @@ impl FrameReader {
             }
             PING => {
                 let id = number(0)?;
-                // Even ones are ours, and we send none.
+                // Even ping IDs belong to the server, which never sends pings.
                 if !id.is_multiple_of(2) {
                     self.put(Frame::Ping { id }).await;
                 }
@@ -397,7 +396,7 @@ impl FrameReader {
                     }
                 }
             }
-            // HEADERS, NOOP and what later versions may bring.
+            // A HEADERS frame. NOOP and unknown frame types are ignored below.
             8 => {
                 let block = body.get(4..).ok_or("truncated HEADERS frame")?;
                 self.headers

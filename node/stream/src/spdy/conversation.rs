@@ -1,4 +1,4 @@
-//! Tests against a client that speaks frame by frame.
+//! Tests of the SPDY server against a client that sends and receives raw frames.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
@@ -77,7 +77,7 @@ impl Client {
         self.control(kind, 0, &body).await;
     }
 
-    /// The next frame, leaving out window updates.
+    /// Returns the next frame, skipping window updates.
     async fn receive(&mut self) -> Received {
         loop {
             let mut header = [0; 8];
@@ -165,7 +165,7 @@ async fn send_fails_after_reset() {
     client.numbers(RST_STREAM, &[1, 5]).await;
     stream.sender.reset.cancelled().await;
     assert!(stream.sender.send(Bytes::from_static(b"x")).await.is_err());
-    // Ours, refused by us.
+    // The server can reset a stream too.
     client.open(3, "other").await;
     accept(&mut connection).await.sender.reset().await;
     assert_eq!(
@@ -184,7 +184,7 @@ async fn flow_control_starts_with_first_window_update() {
     client.open(1, "stdout").await;
     let stream = accept(&mut connection).await;
     assert_eq!(client.receive().await, Received::Reply(1));
-    // Far beyond the initial window: nobody has said that it counts.
+    // Send far more than the initial window, which is ignored until the peer uses flow control.
     for _ in 0..4 {
         stream
             .sender
@@ -193,7 +193,7 @@ async fn flow_control_starts_with_first_window_update() {
             .unwrap();
         assert!(matches!(client.receive().await, Received::Data(1, ..)));
     }
-    // The first update counts what has been sent: 64 KiB too much, less one.
+    // The first update enables flow control, including for data already sent. The window is now 1 byte above -64 KiB.
     client.numbers(WINDOW_UPDATE, &[1, 1]).await;
     client.numbers(PING, &[1]).await;
     assert_eq!(client.receive().await, Received::Ping(1));
@@ -202,7 +202,7 @@ async fn flow_control_starts_with_first_window_update() {
     client.numbers(WINDOW_UPDATE, &[1, 64 * 1024]).await;
     client.numbers(PING, &[3]).await;
     assert_eq!(client.receive().await, Received::Ping(3));
-    // The connection has a window too.
+    // The connection-level window must be opened too.
     client.numbers(WINDOW_UPDATE, &[0, 128 * 1024]).await;
     assert_eq!(
         client.receive().await,
@@ -236,7 +236,7 @@ async fn protocol_errors_close_the_connection() {
         assert!(connection.accept().await.is_none());
     }
     let (mut client, mut connection, _driver) = Client::connect();
-    // Numbers have to grow, and be odd.
+    // Client stream IDs must be odd and increasing.
     client.open(3, "stdin").await;
     accept(&mut connection).await;
     client.open(1, "stdout").await;

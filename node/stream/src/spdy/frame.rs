@@ -1,4 +1,4 @@
-//! Frames on the wire.
+//! SPDY frame encoding and frame header parsing.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -18,7 +18,7 @@ pub(super) const PROTOCOL_ERROR: u32 = 1;
 pub(super) const REFUSED_STREAM: u32 = 3;
 pub(super) const CANCEL: u32 = 5;
 
-/// The first eight bytes of a frame.
+/// The eight-byte header of a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FrameHeader {
     Data {
@@ -54,7 +54,7 @@ pub(super) fn read_header(bytes: [u8; HEADER_BYTES]) -> FrameHeader {
     }
 }
 
-/// What our side sends.
+/// A frame that the server sends.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Frame {
     Reply {
@@ -83,7 +83,7 @@ pub(super) enum Frame {
 }
 
 impl Frame {
-    /// `block` is the compressed header block of a reply.
+    /// Encodes the frame into `out`. `block` is the compressed header block of a SYN_REPLY.
     pub fn write(&self, out: &mut BytesMut, block: &[u8]) {
         match self {
             Frame::Reply { stream } => {

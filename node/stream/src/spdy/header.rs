@@ -1,14 +1,14 @@
-//! Header blocks: name-value pairs, compressed by one zlib stream a direction
-//! that starts from a dictionary both sides know.
+//! SPDY header blocks: name-value pairs, compressed with one zlib stream per direction that uses a predefined
+//! dictionary.
 
 use flate2::{Compress, Compression, Decompress, FlushCompress, FlushDecompress, Status};
 
-/// Kubernetes sends a few short headers; this bounds what a few compressed
-/// bytes can become.
+/// Maximum decompressed size of a header block, which guards against decompression bombs. Kubernetes sends only a few
+/// short headers.
 const MAX_BLOCK_BYTES: usize = 64 * 1024;
 const MAX_HEADERS: u32 = 256;
 
-/// The dictionary's first part: each word preceded by its length (SPDY/3, 2.6.10.1).
+/// The first part of the zlib dictionary, in which each word is prefixed with its length (SPDY/3, section 2.6.10.1).
 const DICTIONARY_WORDS: &[&str] = &[
     "options",
     "head",
@@ -77,7 +77,7 @@ const DICTIONARY_WORDS: &[&str] = &[
     "origin",
 ];
 
-/// And its end.
+/// The rest of the zlib dictionary.
 const DICTIONARY_TAIL: &str = "100101201202205206300302303304305306307402405406407408409410411412413414415416417502504505\
 203 Non-Authoritative Information204 No Content301 Moved Permanently400 Bad Request401 Unauthorized403 Forbidden\
 404 Not Found500 Internal Server Error501 Not Implemented503 Service Unavailable\
@@ -199,7 +199,7 @@ fn parse(mut block: &[u8]) -> Result<Headers, HeaderError> {
     let mut headers = Headers::new();
     for _ in 0..count {
         let name = text(&mut block)?;
-        // Several values of one name are separated by zero bytes.
+        // Multiple values of one header are separated by NUL bytes.
         let values = text(&mut block)?;
         for value in values.split('\0') {
             headers.push((name.clone(), value.to_owned()));
@@ -227,7 +227,7 @@ mod tests {
 
     #[test]
     fn dictionary_matches_specification() {
-        // The zlib identifier every SPDY/3 peer puts before its first block.
+        // Check the dictionary's Adler-32 checksum, which every SPDY/3 peer sends before its first block.
         let (mut a, mut b) = (1u32, 0u32);
         for byte in dictionary() {
             a = (a + u32::from(byte)) % 65521;

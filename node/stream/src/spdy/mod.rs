@@ -1,9 +1,8 @@
-//! SPDY/3.1 as Kubernetes clients speak it: streams the client opens, over one
-//! upgraded connection. <https://www.chromium.org/spdy/spdy-protocol/spdy-protocol-draft3-1/>
+//! SPDY/3.1 server for Kubernetes clients, which open multiple streams over one upgraded connection. See
+//! <https://www.chromium.org/spdy/spdy-protocol/spdy-protocol-draft3-1/>.
 //!
-//! Flow control: Kubernetes' own library neither sends nor heeds
-//! WINDOW_UPDATE, so our side sends them for what it has taken in, and holds
-//! itself to the peer's window only once the peer has sent one.
+//! Kubernetes' SPDY library neither sends nor honors WINDOW_UPDATE frames. The server sends them for the data that it
+//! receives, but only enforces the peer's window after the peer has sent one.
 
 mod connection;
 #[cfg(test)]
@@ -15,7 +14,7 @@ mod stream;
 pub(crate) use connection::Connection;
 pub(crate) use stream::{Stream, StreamSender};
 
-/// How many blocks are read before one is refused.
+/// Decodes header blocks in order and returns how many succeed before the first error.
 pub(crate) fn read_headers(blocks: &[&[u8]]) -> usize {
     let mut decoder = header::Decoder::new();
     let read = |block: &&&[u8]| decoder.decode(block).is_ok();

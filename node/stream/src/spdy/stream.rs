@@ -1,4 +1,4 @@
-//! One stream of a connection, and the windows that bound what is sent.
+//! SPDY streams and their flow control windows.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
@@ -11,13 +11,13 @@ use super::frame::{CANCEL, Frame};
 use super::header::Headers;
 use crate::outgoing::StreamClosed;
 
-/// The specification's, before any SETTINGS.
+/// The initial window size from the specification, used until a SETTINGS frame changes it.
 pub(super) const INITIAL_WINDOW_BYTES: i64 = 64 * 1024;
 
 /// A stream that the client opened.
 pub(crate) struct Stream {
     pub(super) headers: Headers,
-    /// What the client sends; ends when it closes its half.
+    /// Data from the client. The channel closes when the client half-closes the stream.
     pub data: mpsc::Receiver<Bytes>,
     pub sender: StreamSender,
 }
@@ -27,7 +27,7 @@ impl Stream {
         self.sender.id
     }
 
-    /// The first value of a header, whatever its case.
+    /// Returns the first value of a header. The name is case-insensitive.
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers
             .iter()
@@ -36,7 +36,7 @@ impl Stream {
     }
 }
 
-/// How much may be sent.
+/// A flow control window: the number of bytes that may be sent.
 #[derive(Debug)]
 pub(super) struct Window {
     available: AtomicI64,
@@ -60,7 +60,7 @@ impl Window {
         self.changed.notify_waiters();
     }
 
-    /// Waits until something may be sent, if the peer cares at all.
+    /// Waits until the window is open. Returns immediately if the peer does not use flow control.
     async fn wait(&self, flow_control: &AtomicBool) {
         loop {
             let changed = self.changed.notified();
@@ -78,12 +78,12 @@ impl Window {
     }
 }
 
-/// What all streams of a connection share.
+/// Sending state that all streams of a connection share.
 #[derive(Debug)]
 pub(super) struct SendState {
     pub frames: mpsc::Sender<Frame>,
     pub window: Window,
-    /// The peer has shown that it does flow control.
+    /// True once the peer has shown that it uses flow control.
     pub flow_control: AtomicBool,
     pub disconnected: CancellationToken,
 }
@@ -94,7 +94,7 @@ pub(crate) struct StreamSender {
     pub(super) id: u32,
     pub(super) shared: Arc<SendState>,
     pub(super) window: Arc<Window>,
-    /// The client has reset the stream.
+    /// Cancelled when the client resets the stream.
     pub(super) reset: CancellationToken,
 }
 
@@ -106,13 +106,12 @@ impl StreamSender {
         }
     }
 
-    /// Accepts the stream.
+    /// Accepts the stream by sending SYN_REPLY.
     pub async fn reply(&self) {
         let _ = self.put(Frame::Reply { stream: self.id }).await;
     }
 
-    /// Sends data, waiting for room in the connection and, where the peer
-    /// keeps one, its window.
+    /// Sends data, waiting for space in the frame queue and, if the peer uses flow control, for the windows.
     pub async fn send(&self, bytes: Bytes) -> Result<(), StreamClosed> {
         if self.reset.is_cancelled() {
             return Err(StreamClosed);
@@ -129,8 +128,7 @@ impl StreamSender {
             () = self.reset.cancelled() => return Err(StreamClosed),
             () = self.shared.disconnected.cancelled() => return Err(StreamClosed),
         }
-        // A window may go below zero by one piece: pieces are small, and the
-        // peers that count are allowed to be told less than they have.
+        // A window can go negative by at most one chunk, which is acceptable because chunks are small.
         self.window.take(bytes.len());
         self.shared.window.take(bytes.len());
         self.put(Frame::Data {
@@ -141,7 +139,7 @@ impl StreamSender {
         .await
     }
 
-    /// Closes our half.
+    /// Half-closes the stream by sending FIN.
     pub async fn finish(&self) {
         if !self.reset.is_cancelled() {
             let _ = self
@@ -154,7 +152,7 @@ impl StreamSender {
         }
     }
 
-    /// Refuses or abandons the stream.
+    /// Rejects or aborts the stream by sending RST_STREAM.
     pub async fn reset(&self) {
         let _ = self
             .put(Frame::Reset {

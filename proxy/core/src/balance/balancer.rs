@@ -1,4 +1,4 @@
-//! The balancer of one set of hosts.
+//! Load balancer for one host set: selects a priority, then a locality, then a host.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -15,7 +15,7 @@ use crate::config::{CommonLb, LbPolicy, LocalityLb};
 use crate::time::Nanos;
 use crate::upstream::{ClusterStats, Host, HostSet, PriorityHosts};
 
-/// The balancer of one set of hosts.
+/// The load balancer for one host set.
 #[derive(Debug)]
 pub struct Balancer {
     policy: LbPolicy,
@@ -26,30 +26,30 @@ pub struct Balancer {
 
 #[derive(Debug)]
 struct State {
-    /// The health that this was built from.
+    /// The health generation from which this state was built.
     generation: u64,
     view: PriorityHealth,
     priorities: Vec<PriorityState>,
 }
 
-/// Lists to choose from in one priority.
+/// The host lists of one priority.
 #[derive(Debug, Default)]
 struct PriorityState {
     healthy: Source,
     degraded: Source,
     all: Source,
-    /// Healthy and degraded hosts by place, with the schedule of places; only where places are
-    /// weighted.
+    /// Healthy and degraded hosts grouped by locality, with the locality schedule. Only set for locality-weighted load
+    /// balancing.
     healthy_localities: Option<LocalitySchedule>,
     degraded_localities: Option<LocalitySchedule>,
-    /// Ring or table, made on first use.
+    /// The hash ring or Maglev table, built on first use.
     hash_table: Option<HashTable>,
 }
 
 #[derive(Debug)]
 struct LocalitySchedule {
     schedule: Edf,
-    /// Effective weights.
+    /// Effective weight of each locality.
     weights: Vec<f64>,
     sources: Vec<Source>,
 }
@@ -61,7 +61,7 @@ enum HashTable {
 }
 
 impl Balancer {
-    /// A balancer over `members`.
+    /// Creates a load balancer for `members`.
     #[must_use]
     pub fn new(policy: LbPolicy, common: CommonLb, members: Arc<HostSet>) -> Balancer {
         Balancer {
@@ -72,18 +72,18 @@ impl Balancer {
         }
     }
 
-    /// The hosts.
+    /// Returns the host set.
     #[must_use]
     pub fn members(&self) -> &Arc<HostSet> {
         &self.members
     }
 
-    /// The health of priorities as the balancer sees it now.
+    /// Computes the current health and load of each priority.
     pub fn view(&self) -> PriorityHealth {
         PriorityHealth::new(&self.members, &self.common)
     }
 
-    /// Chooses a host. `generation` is that of the hosts' health.
+    /// Selects a host. `generation` changes whenever host health changes, which triggers a rebuild.
     pub fn choose(
         &self,
         context: &LbContext<'_>,
@@ -122,8 +122,8 @@ impl Balancer {
                 return host;
             }
         }
-        // Every draw was one to avoid. Envoy takes the last; here another is looked for first,
-        // since a retry on a host already tried is of no use while there is another.
+        // Every selection returned a host to avoid. Envoy uses the last one. Search for an acceptable host first,
+        // because retrying on the same host is pointless while another is available.
         self.find_untried(state, context, rng).or(host)
     }
 
@@ -193,7 +193,8 @@ impl Balancer {
         .cloned()
     }
 
-    /// Some host that is not to be avoided, in the priority of the draw first.
+    /// Returns an acceptable host from the highest priority that receives load and has one, searching from a random
+    /// position.
     fn find_untried(
         &self,
         state: &State,
@@ -285,7 +286,8 @@ impl Balancer {
         state
     }
 
-    /// Places by effective weight: weight · min(1, overprovisioning · available / all).
+    /// Builds the locality schedule. A locality's effective weight is weight × min(1, overprovisioning factor ×
+    /// available hosts / all hosts).
     #[allow(clippy::cast_precision_loss)]
     fn locality_schedule(
         &self,
@@ -335,12 +337,12 @@ impl Balancer {
                 ring,
                 by_name,
             )),
-            // Only hash policies come here.
+            // Unreachable: this function is only called for hash-based policies.
             _ => HashTable::Ring(Ring::default()),
         }
     }
 
-    /// Hosts with their shares of everything, by place where places are weighted.
+    /// Returns the usable hosts with their normalized weights, including locality weights if those are enabled.
     #[allow(clippy::cast_precision_loss)]
     fn normalized_weights(&self, priority: &PriorityHosts, panic: bool) -> Vec<(Arc<Host>, f64)> {
         let mut shares = Vec::new();
@@ -377,7 +379,8 @@ impl Balancer {
 }
 
 impl State {
-    /// The priority for a draw, which is only made where several share the load.
+    /// Selects a priority, and whether to use its degraded hosts. Calls `random` only if the choice is not already
+    /// determined.
     fn priority(
         &self,
         context: &LbContext<'_>,

@@ -1,10 +1,10 @@
-//! Earliest deadline first: weighted round robin in which each entry's next turn is 1/weight
-//! after its last. Weights 3 and 1 give A A B A, repeated.
+//! Earliest deadline first (EDF) scheduler for weighted round robin. Each entry's next deadline is 1/weight after its
+//! last one, so weights 3 and 1 give the repeating sequence A A B A.
 
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
 
-/// An entry and its next turn; of equal deadlines the one added first comes first.
+/// A scheduled entry and its deadline. Ties are broken by insertion order.
 #[derive(Clone, Copy, Debug)]
 struct EdfEntry {
     deadline: f64,
@@ -27,7 +27,7 @@ impl PartialOrd for EdfEntry {
 }
 
 impl Ord for EdfEntry {
-    /// The earlier is the greater: the heap gives its greatest.
+    /// Orders earlier deadlines as greater, because `BinaryHeap` is a max-heap.
     fn cmp(&self, other: &EdfEntry) -> Ordering {
         other
             .deadline
@@ -36,7 +36,7 @@ impl Ord for EdfEntry {
     }
 }
 
-/// A schedule over indices.
+/// An EDF schedule of indices.
 #[derive(Clone, Debug, Default)]
 pub struct Edf {
     queue: BinaryHeap<EdfEntry>,
@@ -44,11 +44,11 @@ pub struct Edf {
     order: u64,
 }
 
-/// The least weight: a host in slow start or far busier than others still gets its turn some day.
+/// Minimum weight, so that a host in slow start or with far more load than others is eventually selected.
 const MIN_WEIGHT: f64 = 1e-9;
 
 impl Edf {
-    /// A schedule of indices 0.. with `weights`.
+    /// Creates a schedule of the indices `0..n` with the given weights.
     #[must_use]
     pub fn new(weights: impl Iterator<Item = f64>) -> Edf {
         let mut edf = Edf::default();
@@ -58,8 +58,8 @@ impl Edf {
         edf
     }
 
-    /// A schedule as it is after this many turns, without taking each: proxies that begin at
-    /// random places in the cycle do not all begin with the heaviest.
+    /// Creates a schedule as if `picks` selections had already been made, without performing each one. Starting at a
+    /// random position keeps proxies from all selecting the heaviest host first.
     #[must_use]
     pub fn with_picks(weights: &[f64], picks: u64) -> Edf {
         let sum: f64 = weights.iter().map(|weight| weight.max(MIN_WEIGHT)).sum();
@@ -79,7 +79,7 @@ impl Edf {
             });
             edf.order += 1;
         }
-        // Fewer than there are entries are left.
+        // The remaining picks are fewer than the number of entries.
         #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
         for _ in taken as u64..picks {
             edf.next(|index| weights[index as usize]);
@@ -97,7 +97,7 @@ impl Edf {
         self.queue.push(entry);
     }
 
-    /// The next index; it is put back with the weight that `weight` gives it now.
+    /// Returns the next index and reschedules it with its current weight, as returned by `weight`.
     pub fn next(&mut self, weight: impl FnOnce(u32) -> f64) -> Option<u32> {
         let entry = self.queue.pop()?;
         self.now = entry.deadline;
@@ -105,7 +105,7 @@ impl Edf {
         Some(entry.index)
     }
 
-    /// Whether there is nothing to schedule.
+    /// Returns true if the schedule has no entries.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.queue.is_empty()

@@ -1,4 +1,4 @@
-//! Maglev's lookup table (Eisenbud et al., NSDI 2016), weighted as Envoy weights it.
+//! Maglev consistent hashing (Eisenbud et al., NSDI 2016), with Envoy's handling of weights.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use twox_hash::XxHash64;
 use super::ring::key;
 use crate::upstream::Host;
 
-/// A table of a prime number of entries, each leading to a host.
+/// A lookup table with a prime number of entries, each of which points to a host.
 #[derive(Clone, Debug, Default)]
 pub struct MaglevTable {
     /// Indices into `hosts`.
@@ -15,7 +15,7 @@ pub struct MaglevTable {
     hosts: Vec<Arc<Host>>,
 }
 
-/// A host's walk through the table.
+/// A host's position in its permutation of the table.
 struct Permutation {
     offset: u64,
     skip: u64,
@@ -27,7 +27,7 @@ struct Permutation {
 const FREE: u32 = u32::MAX;
 
 impl MaglevTable {
-    /// A table over hosts with shares; `greatest` is the largest share.
+    /// Builds a table from hosts with normalized weights, of which `max_weight` is the largest.
     #[must_use]
     pub fn new(
         shares: &[(Arc<Host>, f64)],
@@ -62,7 +62,7 @@ impl MaglevTable {
                 if filled == length {
                     break;
                 }
-                // A host with a third of the greatest share takes every third turn.
+                // A host with a third of the maximum weight takes an entry in every third round.
                 if round * permutation.share < permutation.target {
                     continue;
                 }
@@ -71,7 +71,7 @@ impl MaglevTable {
                     let at =
                         (permutation.offset + permutation.skip * permutation.next) % table_size;
                     permutation.next += 1;
-                    // In bounds: below table_size.
+                    // The index is in bounds, because it is reduced modulo `table_size`.
                     let entry = &mut entries[usize::try_from(at).unwrap_or(0)];
                     if *entry == FREE {
                         *entry = u32::try_from(index).unwrap_or(0);
@@ -88,7 +88,7 @@ impl MaglevTable {
         }
     }
 
-    /// The host of `hash`; a later attempt changes most of the hash's bits first.
+    /// Returns the host for `hash`. A retry flips most bits of the hash first.
     #[must_use]
     pub fn choose(&self, hash: u64, attempt: u32) -> Option<&Arc<Host>> {
         if self.entries.is_empty() {
@@ -103,7 +103,7 @@ impl MaglevTable {
         self.hosts.get(self.entries[at] as usize)
     }
 
-    /// How many entries lead to each host, in the hosts' order.
+    /// Returns the number of table entries of each host, in host order.
     #[must_use]
     pub fn counts(&self) -> Vec<u32> {
         let mut counts = vec![0; self.hosts.len()];

@@ -1,21 +1,21 @@
-//! What health means for priorities: their loads, and whether they panic. The arithmetic is
-//! Envoy's, with its truncations.
+//! Priority load distribution and panic mode, computed from host health. The arithmetic matches Envoy's, including its
+//! integer truncation.
 
 use crate::config::CommonLb;
 use crate::planted;
 use crate::upstream::{HostSet, PriorityHosts};
 
-/// How a hundred parts of load fall on priorities.
+/// The percentage of traffic that each priority receives.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PriorityLoads {
-    /// On healthy hosts, by priority.
+    /// Percentage for the healthy hosts of each priority.
     pub healthy: Vec<u32>,
-    /// On degraded hosts, by priority.
+    /// Percentage for the degraded hosts of each priority.
     pub degraded: Vec<u32>,
 }
 
 impl PriorityLoads {
-    /// The priority for a draw, and whether its degraded hosts are meant.
+    /// Returns the priority that a random value selects, and whether its degraded hosts are selected.
     #[must_use]
     pub fn choose(&self, random: u64) -> Option<(usize, bool)> {
         let part = random % 100 + 1;
@@ -31,23 +31,23 @@ impl PriorityLoads {
         None
     }
 
-    /// The one priority that takes everything; none where several share.
+    /// Returns the priority whose healthy hosts receive all traffic, or `None` if the traffic is split.
     #[must_use]
     pub fn only(&self) -> Option<usize> {
         self.healthy.iter().position(|load| *load == 100)
     }
 }
 
-/// Health of all priorities at one moment.
+/// A snapshot of the health and load of all priorities.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct PriorityHealth {
-    /// Availability of healthy hosts by priority, percent, with overprovisioning.
+    /// Availability of the healthy hosts of each priority in percent, including overprovisioning.
     pub health: Vec<u32>,
-    /// The same of degraded hosts.
+    /// Availability of the degraded hosts of each priority in percent, including overprovisioning.
     pub degraded: Vec<u32>,
-    /// Loads.
+    /// The resulting traffic distribution.
     pub loads: PriorityLoads,
-    /// Which priorities use all hosts because too few are healthy.
+    /// For each priority, whether it is in panic mode, in which it uses all hosts because too few are healthy.
     pub panic: Vec<bool>,
 }
 
@@ -77,7 +77,7 @@ fn count(priority: &PriorityHosts, by_weight: bool) -> Counts {
 }
 
 impl PriorityHealth {
-    /// The view of `members` now.
+    /// Computes the snapshot from the current health of `members`.
     #[must_use]
     pub fn new(members: &HostSet, common: &CommonLb) -> PriorityHealth {
         let factor = u64::from(members.overprovisioning_factor);
@@ -99,7 +99,7 @@ impl PriorityHealth {
         if threshold > 0.0 && total == 0 {
             view.total_panic(members);
         } else if total != 100 {
-            // Where all priorities together are healthy enough, no single one panics.
+            // No priority enters panic mode while the combined availability is 100%.
             for (priority, panics) in members.priorities.iter().zip(&mut view.panic) {
                 *panics = is_panicking(priority, threshold);
             }
@@ -107,7 +107,8 @@ impl PriorityHealth {
         view
     }
 
-    /// Nothing is healthy: every priority uses all hosts, loaded by their number.
+    /// Handles the case in which no host is available: every priority uses all its hosts and receives load in
+    /// proportion to its host count.
     fn total_panic(&mut self, members: &HostSet) {
         self.panic.fill(true);
         let hosts: u64 = members.len() as u64;
@@ -133,8 +134,8 @@ impl PriorityHealth {
         }
     }
 
-    /// Loads with some priorities left out, for retries elsewhere; the usual loads where nothing
-    /// else is available.
+    /// Returns the loads with some priorities excluded, for retries. Falls back to the regular loads if no other
+    /// priority is available.
     #[must_use]
     pub fn loads_without(&self, excluded: impl Fn(usize) -> bool) -> PriorityLoads {
         let keep = |values: &[u32]| -> Vec<u32> {
@@ -193,7 +194,7 @@ fn loads(health: &[u32], degraded: &[u32], total: u32) -> PriorityLoads {
     };
     let mut healthy = distribute(health);
     let mut degraded_loads = distribute(degraded);
-    // What rounding left goes to the first that is available.
+    // The rounding remainder is assigned to the first available priority.
     if remaining > 0 {
         if let Some(first) = health.iter().position(|own| *own > 0) {
             healthy[first] += remaining;

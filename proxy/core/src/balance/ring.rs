@@ -1,5 +1,4 @@
-//! A hash ring after ketama, as Envoy builds it: the same hosts in the same order make the same
-//! ring.
+//! Ring hash load balancing (ketama). The same hosts in the same order produce the same ring as in Envoy.
 
 use std::sync::Arc;
 
@@ -8,7 +7,7 @@ use twox_hash::XxHash64;
 use crate::config::{HashFunction, RingHash};
 use crate::upstream::Host;
 
-/// A ring of hashes, each leading to a host.
+/// A ring of hashes, each of which points to a host.
 #[derive(Clone, Debug, Default)]
 pub struct Ring {
     /// Hash and index into `hosts`, sorted by hash.
@@ -16,7 +15,7 @@ pub struct Ring {
     hosts: Vec<Arc<Host>>,
 }
 
-/// What of a host is hashed.
+/// Returns the hash key of a host: its hostname if requested and available, otherwise its address.
 pub(super) fn key(host: &Host, by_name: bool) -> String {
     match &host.hostname {
         Some(name) if by_name && !name.is_empty() => name.to_string(),
@@ -25,7 +24,7 @@ pub(super) fn key(host: &Host, by_name: bool) -> String {
 }
 
 impl Ring {
-    /// A ring over hosts with shares that sum to 1; `least` is the smallest.
+    /// Builds a ring from hosts whose weights sum to 1, of which `min_weight` is the smallest.
     #[must_use]
     pub fn new(
         shares: &[(Arc<Host>, f64)],
@@ -36,7 +35,7 @@ impl Ring {
         if shares.is_empty() {
             return Ring::default();
         }
-        // So many hashes that the host with the least share gets a whole number of them.
+        // Scale the ring so that the host with the smallest weight gets a whole number of entries.
         #[allow(clippy::cast_precision_loss)]
         let scale = ((min_weight * settings.minimum_ring_size as f64).ceil() / min_weight)
             .min(settings.maximum_ring_size as f64);
@@ -69,20 +68,19 @@ impl Ring {
         }
     }
 
-    /// How many entries there are.
+    /// Returns the number of entries.
     #[must_use]
     pub fn len(&self) -> usize {
         self.entries.len()
     }
 
-    /// Whether there is none.
+    /// Returns true if the ring has no entries.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
-    /// The host of the first entry at or after `hash`; a later attempt takes the entry that many
-    /// further on.
+    /// Returns the host of the first entry at or after `hash`. A retry advances by `attempt` entries.
     #[must_use]
     pub fn choose(&self, hash: u64, attempt: u32) -> Option<&Arc<Host>> {
         if self.entries.is_empty() {
@@ -97,7 +95,7 @@ impl Ring {
 /// The seed of libstdc++'s `std::hash`.
 const MURMUR_SEED: u64 = 0xc70f_6907;
 
-/// MurmurHash2, 64 bits, by Austin Appleby (public domain), as libstdc++ has it.
+/// Computes the 64-bit MurmurHash2 by Austin Appleby (public domain), as implemented in libstdc++.
 fn murmur2(bytes: &[u8], seed: u64) -> u64 {
     const MULTIPLIER: u64 = 0xc6a4_a793_5bd1_e995;
     let mix = |value: u64| value ^ (value >> 47);

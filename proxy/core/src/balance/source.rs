@@ -1,4 +1,4 @@
-//! One list of hosts to choose from, with the state of whoever chooses.
+//! Host selection within one host list: round robin, least request or random, with weights and slow start.
 
 use std::sync::Arc;
 
@@ -10,21 +10,21 @@ use crate::config::{LbPolicy, LeastRequest, SlowStart};
 use crate::time::Nanos;
 use crate::upstream::Host;
 
-/// One list of hosts, and where its rotation or schedule is.
+/// A host list and its round-robin or EDF state.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Source {
     pub hosts: Vec<Arc<Host>>,
-    /// Only where weights differ or a host is in slow start.
+    /// The weighted schedule. Only set if the weights differ or a host is in slow start.
     edf: Option<Edf>,
     rotation: u64,
 }
 
-/// A schedule begins within so many turns of its beginning: enough for any cycle of weights, few
-/// enough that deadlines stay exact.
+/// Limit on the random starting position of a schedule. It covers any cycle of weights, and is small enough to keep
+/// deadlines exact.
 pub(super) const MAX_INITIAL_PICKS: u64 = 1 << 20;
 
 impl Source {
-    /// A source over `hosts`; `rotation` is where its rotation goes on.
+    /// Creates a source for `hosts`, whose round robin starts at position `rotation`.
     pub fn new(hosts: Vec<Arc<Host>>, policy: &LbPolicy, rotation: u64, now: Nanos) -> Source {
         let mut source = Source {
             edf: None,
@@ -55,12 +55,12 @@ impl Source {
         })
     }
 
-    /// Where the rotation is, for the source that replaces this one.
+    /// Returns the round-robin position, so that a replacement source can continue from it.
     pub fn rotation(&self) -> u64 {
         self.rotation
     }
 
-    /// The next host.
+    /// Selects the next host.
     pub fn choose(
         &mut self,
         policy: &LbPolicy,
@@ -92,7 +92,8 @@ impl Source {
         self.hosts.get(usize::try_from(at).unwrap_or(0))
     }
 
-    /// The least busy of a few drawn with replacement; of equally busy ones the first drawn.
+    /// Returns the host with the fewest active requests among `choice_count` random picks (with replacement). The first
+    /// pick wins ties.
     fn least_request(&self, least: &LeastRequest, rng: &mut dyn RngCore) -> Option<&Arc<Host>> {
         if least.full_scan {
             let fewest = self.hosts.iter().map(|host| host.active()).min()?;
@@ -120,14 +121,14 @@ impl Source {
     }
 }
 
-/// A host's weight in a schedule: less where it is busy (least request) or new (slow start).
+/// Returns a host's effective weight, which is reduced by active requests (least request) and during slow start.
 #[allow(clippy::cast_precision_loss)]
 fn weight(host: &Host, policy: &LbPolicy, slow: Option<&SlowStart>, now: Nanos) -> f64 {
     let base_weight = f64::from(host.weight());
     let base_weight = match policy {
         LbPolicy::LeastRequest(least) => {
             let busy = host.active().saturating_add(1) as f64;
-            // The first two without `powf`, which costs more than the rest of a choice.
+            // Avoid `powf` for the common biases 1 and 0, because it costs more than the rest of host selection.
             if least.active_request_bias == 1.0 {
                 base_weight / busy
             } else if least.active_request_bias == 0.0 {
@@ -146,7 +147,7 @@ fn weight(host: &Host, policy: &LbPolicy, slow: Option<&SlowStart>, now: Nanos) 
     }
 }
 
-/// The share of its weight that a host of this age has.
+/// Returns the fraction of its weight that a host of this age gets during slow start.
 fn slow_start_factor(slow: &SlowStart, age: std::time::Duration) -> f64 {
     if age >= slow.window {
         return 1.0;

@@ -1,4 +1,4 @@
-//! Subsets of a cluster's hosts by labels, each with its own balancer.
+//! Subset load balancing: groups a cluster's hosts by labels, with one load balancer per subset.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
@@ -14,11 +14,11 @@ use crate::upstream::{ClusterStats, Host, HostSet};
 
 type LabelSet = Vec<(Arc<str>, Arc<str>)>;
 
-/// Subsets of one cluster that are remembered; a request may name labels at will, but only those
-/// that hosts have make one, so this bounds only odd configurations.
+/// Maximum number of cached subsets per cluster. A request can specify arbitrary labels, but only labels that hosts
+/// have form a subset, so only unusual configurations reach this limit.
 const MAX_CACHED_SUBSETS: usize = 1024;
 
-/// The balancer of a cluster with its subsets.
+/// The load balancer of a cluster, including its subsets.
 #[derive(Debug)]
 pub struct Subsets {
     all_hosts: Balancer,
@@ -29,7 +29,7 @@ pub struct Subsets {
 }
 
 impl Subsets {
-    /// A balancer for `cluster` over `members`.
+    /// Creates the load balancer for `cluster` with the hosts in `members`.
     #[must_use]
     pub fn new(cluster: &Cluster, members: Arc<HostSet>) -> Subsets {
         Subsets {
@@ -44,7 +44,7 @@ impl Subsets {
         }
     }
 
-    /// Chooses a host within the subset of the request's labels, or by the fallback.
+    /// Selects a host from the subset that matches the request's labels, or according to the fallback policy.
     pub fn choose(
         &self,
         context: &LbContext<'_>,
@@ -92,7 +92,7 @@ impl Subsets {
         host
     }
 
-    /// The balancer of the hosts with `labels`; none where no host has them.
+    /// Returns the load balancer for the hosts with `labels`, or `None` if no host has them.
     fn subset(&self, labels: &[(Arc<str>, Arc<str>)]) -> Option<Arc<Balancer>> {
         let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(subset) = cache.get(labels) {

@@ -1,4 +1,4 @@
-//! Access logs: where they go and how a line looks.
+//! Access log configuration: sinks, formats and filters.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -7,38 +7,38 @@ use super::matcher::HeaderMatcher;
 use crate::format::{Format, StreamInfo};
 use crate::route::{matches_any, matches_header};
 
-/// One access log.
+/// The configuration of one access log.
 #[derive(Clone, Debug, PartialEq)]
 pub struct AccessLog {
-    /// Where lines go.
+    /// The destination of the log entries.
     pub sink: AccessLogSink,
-    /// How a line looks.
+    /// The format of each entry.
     pub format: AccessLogFormat,
-    /// What gets a line; none is everything.
+    /// Selects the requests to log. `None` logs all requests.
     pub filter: Option<LogFilter>,
 }
 
-/// What gets a line.
+/// A condition that selects the requests to log.
 #[derive(Clone, Debug, PartialEq)]
 pub enum LogFilter {
-    /// Such a status; 0 where there is none.
+    /// The response status is in this range. A missing status counts as 0.
     Status(RangeInclusive<u64>),
-    /// So many milliseconds.
+    /// The request duration in milliseconds is in this range.
     Duration(RangeInclusive<u64>),
-    /// One of these response flags; empty is any.
+    /// One of these response flags is set. An empty list matches any flag.
     Flags(Vec<Arc<str>>),
-    /// Such a header of the request.
+    /// A request header matches.
     Header(HeaderMatcher),
-    /// Not this.
+    /// The filter does not match.
     Not(Box<LogFilter>),
-    /// All of these.
+    /// All filters match.
     All(Vec<LogFilter>),
-    /// One of these.
+    /// At least one filter matches.
     OneOf(Vec<LogFilter>),
 }
 
 impl LogFilter {
-    /// Whether this gets a line.
+    /// Returns true if the request should be logged.
     #[must_use]
     pub fn matches(&self, info: &StreamInfo<'_>) -> bool {
         match self {
@@ -65,10 +65,10 @@ impl LogFilter {
     }
 }
 
-/// Where access log lines go.
+/// The destination of access log entries.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AccessLogSink {
-    /// Standard output (`/dev/stdout` too).
+    /// Standard output, also used for the path `/dev/stdout`.
     Stdout,
     /// Standard error.
     Stderr,
@@ -76,13 +76,13 @@ pub enum AccessLogSink {
     File(Arc<str>),
 }
 
-/// How an access log line looks.
+/// The format of an access log entry.
 #[derive(Clone, Debug, PartialEq)]
 pub enum AccessLogFormat {
-    /// Envoy's default text line.
+    /// Envoy's default text format.
     Default,
-    /// A text line; it brings its own newline.
+    /// A text format string, which must include its own trailing newline.
     Text(Format),
-    /// A JSON object of these keys in this order; a value that is one operator keeps its type.
+    /// A JSON object with these keys, in this order. A value that consists of a single command operator keeps its type.
     Json(Vec<(Arc<str>, Format)>),
 }

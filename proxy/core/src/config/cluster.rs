@@ -1,4 +1,5 @@
-//! Clusters: how hosts are found, balanced, limited, watched and spoken to.
+//! Cluster configuration: service discovery, load balancing, circuit breakers, outlier detection and upstream protocol
+//! options.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -9,48 +10,47 @@ use super::http::Http2Options;
 use super::origin::Origin;
 use super::tls::UpstreamTls;
 
-/// How a cluster's hosts are found.
+/// The service discovery type of a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClusterKind {
-    /// In the configuration.
+    /// The hosts are listed in the configuration.
     Static,
-    /// From the endpoint discovery service.
+    /// The hosts come from the endpoint discovery service (EDS).
     Eds,
-    /// Every address of each name.
+    /// Every resolved address of each DNS name is a host.
     StrictDns,
-    /// The first address of the name, new connections to the newest.
+    /// The DNS name is one logical host. New connections use the first address of the latest result.
     LogicalDns,
-    /// The connection's original destination.
+    /// The host is the original destination of the downstream connection.
     OriginalDst,
 }
 
-/// Which addresses DNS is asked for.
+/// The IP families that DNS lookups request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum DnsFamily {
-    /// IPv6, and IPv4 where there is none (Envoy's default).
+    /// IPv6, falling back to IPv4 (Envoy's default).
     #[default]
     Auto,
-    /// IPv4.
+    /// IPv4 only.
     V4Only,
-    /// IPv6.
+    /// IPv6 only.
     V6Only,
-    /// IPv4, and IPv6 where there is none.
+    /// IPv4, falling back to IPv6.
     V4Preferred,
-    /// Both.
+    /// Both IPv4 and IPv6.
     All,
 }
 
-/// How DNS is asked.
+/// DNS resolution options.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DnsOptions {
-    /// How often; Envoy's default is 5 s.
+    /// Interval between lookups. Envoy's default is 5 s.
     pub refresh_rate: Duration,
-    /// Whether records' times to live are obeyed instead.
+    /// Whether record TTLs are used instead of `refresh_rate`.
     pub respect_ttl: bool,
-    /// Which addresses.
+    /// The IP families to look up.
     pub family: DnsFamily,
-    /// Whether hosts stay after an empty or failed answer was cached; always so in Envoy for
-    /// failures.
+    /// Envoy's `wait_for_warm_on_init`: whether initialization waits for the first DNS resolution of this cluster.
     pub wait_for_warm_on_init: bool,
 }
 
@@ -65,18 +65,18 @@ impl Default for DnsOptions {
     }
 }
 
-/// Slow start of new hosts.
+/// Slow start settings, which ramp up the traffic to new hosts.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct SlowStart {
-    /// How long a host is new.
+    /// Duration of the ramp-up after a host is added.
     pub window: Duration,
-    /// Aggression; 1 is linear.
+    /// Shape of the ramp-up curve. 1 is linear.
     pub aggression: f64,
-    /// Least share of the weight, percent; Envoy's default is 10.
+    /// Minimum percentage of the host's weight. Envoy's default is 10.
     pub min_weight_percent: f64,
 }
 
-/// Which hash a ring uses.
+/// The hash function of a hash ring.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum HashFunction {
     /// xxHash64 with seed 0.
@@ -86,16 +86,16 @@ pub enum HashFunction {
     MurmurHash2,
 }
 
-/// Settings of least request.
+/// Settings of the least request load balancer.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct LeastRequest {
-    /// Hosts drawn; Envoy's default is 2.
+    /// Number of random hosts to compare. Envoy's default is 2.
     pub choice_count: u32,
-    /// How much active requests count for weighted hosts; Envoy's default is 1.
+    /// Exponent by which active requests reduce the weight of a host. Envoy's default is 1.
     pub active_request_bias: f64,
-    /// Slow start.
+    /// Slow start settings, if enabled.
     pub slow_start: Option<SlowStart>,
-    /// Whether every host is looked at instead of a few.
+    /// Whether all hosts are compared instead of `choice_count` random ones.
     pub full_scan: bool,
 }
 
@@ -110,14 +110,14 @@ impl Default for LeastRequest {
     }
 }
 
-/// Settings of ring hash.
+/// Settings of the ring hash load balancer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RingHash {
-    /// Least entries; Envoy's default is 1,024.
+    /// Minimum number of ring entries. Envoy's default is 1,024.
     pub minimum_ring_size: u64,
-    /// Most entries; Envoy's default is 8 Mi.
+    /// Maximum number of ring entries. Envoy's default is 8 Mi.
     pub maximum_ring_size: u64,
-    /// The hash.
+    /// The hash function that places hosts on the ring.
     pub hash_function: HashFunction,
 }
 
@@ -131,10 +131,10 @@ impl Default for RingHash {
     }
 }
 
-/// Settings of Maglev.
+/// Settings of the Maglev load balancer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Maglev {
-    /// Entries, a prime; Envoy's default is 65,537.
+    /// Number of table entries, which must be prime. Envoy's default is 65,537.
     pub table_size: u64,
 }
 
@@ -144,30 +144,30 @@ impl Default for Maglev {
     }
 }
 
-/// How a host is chosen.
+/// The load balancing policy of a cluster.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum LbPolicy {
-    /// In turn, by weight.
+    /// Weighted round robin.
     RoundRobin {
-        /// Slow start.
+        /// Slow start settings, if enabled.
         slow_start: Option<SlowStart>,
     },
-    /// The less busy of a few.
+    /// Selects the host with the fewest active requests among a few random ones.
     LeastRequest(LeastRequest),
-    /// Any.
+    /// Selects a random host.
     Random,
-    /// Consistent by a ring.
+    /// Consistent hashing with a hash ring.
     RingHash(RingHash),
-    /// Consistent by a table.
+    /// Consistent hashing with a Maglev table.
     Maglev(Maglev),
-    /// The cluster's own: original destination.
+    /// The cluster type determines the host, as for original destination clusters.
     ClusterProvided,
 }
 
-/// Below which share of healthy hosts all are used.
+/// The percentage of healthy hosts below which the load balancer uses all hosts.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct PanicThreshold {
-    /// Percent, truncated to whole percents when compared, as Envoy does; zero disables panic.
+    /// The threshold in percent. As in Envoy, it is truncated to an integer for comparison. Zero disables panic mode.
     pub percent: f64,
 }
 
@@ -177,16 +177,16 @@ impl Default for PanicThreshold {
     }
 }
 
-/// How localities count.
+/// How localities affect load balancing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum LocalityLb {
-    /// Not at all: hosts of a priority are one list.
+    /// Localities are ignored: the hosts of a priority form one list.
     #[default]
     None,
-    /// By their weights.
+    /// Traffic is distributed by locality weight.
     Weighted,
-    /// Zone-aware: the proxy's own zone first. Treated as none, since the control plane orders
-    /// localities by priority instead.
+    /// Zone-aware routing. It is treated like `None`, because the control plane expresses locality preference through
+    /// priorities instead.
     ZoneAware,
 }
 
@@ -195,66 +195,66 @@ pub enum LocalityLb {
 pub struct CommonLb {
     /// The panic threshold.
     pub panic_threshold: PanicThreshold,
-    /// Whether panic refuses instead of using all hosts.
+    /// Whether requests fail in panic mode instead of being sent to all hosts.
     pub fail_traffic_on_panic: bool,
-    /// Localities.
+    /// How localities affect load balancing.
     pub locality: LocalityLb,
-    /// Whether connections to a host close when its health changes.
+    /// Whether the connections to a host are closed when its health changes.
     pub close_connections_on_host_set_change: bool,
-    /// Whether ring and table use hosts' names instead of addresses.
+    /// Whether ring hash and Maglev hash the hostname instead of the address of a host.
     pub use_hostname_for_hashing: bool,
 }
 
-/// Envoy's subset balancing.
+/// Settings of Envoy's subset load balancer.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct SubsetLb {
-    /// Which keys make subsets.
+    /// The sets of label keys that define subsets.
     pub selectors: Vec<SubsetSelector>,
-    /// What a request without (or with unknown) labels gets.
+    /// The policy for requests whose labels are missing or match no subset.
     pub fallback: SubsetFallback,
     /// The default subset's labels, sorted by key.
     pub default_subset: Vec<(Arc<str>, Arc<str>)>,
-    /// Whether panic looks at the whole cluster instead.
+    /// Whether any host of the cluster is used if the fallback yields no host.
     pub panic_mode_any: bool,
 }
 
-/// Keys that make subsets.
+/// A set of label keys that defines subsets.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SubsetSelector {
-    /// The keys, sorted.
+    /// The label keys, sorted.
     pub keys: Vec<Arc<str>>,
-    /// Its own fallback; none is the cluster's.
+    /// The fallback policy of this selector. `None` uses the cluster's policy.
     pub fallback: Option<SubsetFallback>,
 }
 
-/// What a request gets that no subset matches.
+/// The fallback policy for requests that match no subset.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum SubsetFallback {
-    /// No host.
+    /// No host is selected, so the request fails.
     #[default]
     NoFallback,
-    /// Any host.
+    /// Any host of the cluster is selected.
     AnyEndpoint,
-    /// The default subset.
+    /// A host of the default subset is selected.
     DefaultSubset,
 }
 
-/// Limits of one priority. A limit admits while current < max.
+/// The circuit breaker thresholds of one routing priority. A limit admits while current < max.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Threshold {
-    /// Connections; Envoy's default is 1,024.
+    /// Maximum number of connections. Envoy's default is 1,024.
     pub max_connections: u32,
-    /// Requests waiting for a connection; Envoy's default is 1,024.
+    /// Maximum number of requests waiting for a connection. Envoy's default is 1,024.
     pub max_pending_requests: u32,
-    /// Requests; Envoy's default is 1,024.
+    /// Maximum number of active requests. Envoy's default is 1,024.
     pub max_requests: u32,
-    /// Retries; Envoy's default is 3. Ignored where there is a budget.
+    /// Maximum number of concurrent retries. Envoy's default is 3. Ignored if there is a retry budget.
     pub max_retries: u32,
-    /// Connection pools; Envoy's default is unlimited.
+    /// Maximum number of connection pools. Envoy's default is unlimited.
     pub max_connection_pools: u32,
-    /// Retries as a share of requests.
+    /// Limits retries to a percentage of the requests, instead of `max_retries`.
     pub retry_budget: Option<RetryBudget>,
-    /// Whether statistics tell what remains.
+    /// Whether statistics report the remaining capacity of each limit.
     pub track_remaining: bool,
 }
 
@@ -272,12 +272,12 @@ impl Default for Threshold {
     }
 }
 
-/// Retries as a share of requests.
+/// Limits concurrent retries to a percentage of the requests.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct RetryBudget {
-    /// Percent of active and pending requests; Envoy's default is 20.
+    /// Percentage of the active and pending requests. Envoy's default is 20.
     pub percent: f64,
-    /// Retries always allowed; Envoy's default is 3.
+    /// Number of concurrent retries that are always allowed. Envoy's default is 3.
     pub min_retry_concurrency: u32,
 }
 
@@ -290,67 +290,68 @@ impl Default for RetryBudget {
     }
 }
 
-/// Limits of both priorities, and of each host.
+/// The circuit breaker thresholds of both routing priorities, and the per-host limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Thresholds {
-    /// The usual priority's.
+    /// Thresholds of the default priority.
     pub default: Threshold,
-    /// The high priority's.
+    /// Thresholds of the high priority.
     pub high: Threshold,
-    /// Connections of one host (`per_host_thresholds`); none is unlimited.
+    /// Maximum number of connections per host (`per_host_thresholds`). `None` is unlimited.
     pub max_connections_per_host: Option<u32>,
 }
 
-/// Envoy's outlier detection with Envoy's defaults.
+/// Outlier detection settings, with Envoy's fields and defaults.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct OutlierDetection {
-    /// Consecutive 5xx that eject; zero never.
+    /// Number of consecutive 5xx responses that trigger an ejection. Zero disables this check.
     pub consecutive_5xx: u32,
-    /// Percent of such detections that eject.
+    /// Percentage of consecutive-5xx detections that result in an ejection.
     pub enforcing_consecutive_5xx: u32,
-    /// Consecutive 502, 503, 504 that eject; zero never.
+    /// Number of consecutive 502, 503 or 504 responses that trigger an ejection. Zero disables this check.
     pub consecutive_gateway_failure: u32,
-    /// Percent of such detections that eject; Envoy's default is 0.
+    /// Percentage of gateway failure detections that result in an ejection. Envoy's default is 0.
     pub enforcing_consecutive_gateway_failure: u32,
-    /// Whether local failures are told from those the host answers.
+    /// Whether local origin failures, such as connect errors, are counted separately from error responses.
     pub split_external_local_origin_errors: bool,
-    /// Consecutive local failures that eject, where split.
+    /// Number of consecutive local origin failures that trigger an ejection, if they are counted separately.
     pub consecutive_local_origin_failure: u32,
-    /// Percent of such detections that eject.
+    /// Percentage of local origin failure detections that result in an ejection.
     pub enforcing_consecutive_local_origin_failure: u32,
-    /// How often is swept.
+    /// Interval between ejection sweeps.
     pub interval: Duration,
-    /// The first ejection's time.
+    /// Duration of a host's first ejection.
     pub base_ejection_time: Duration,
-    /// The longest ejection's time; at least the base.
+    /// Maximum duration of an ejection. It is at least `base_ejection_time`.
     pub max_ejection_time: Duration,
-    /// Added to an ejection's time, drawn up to this.
+    /// Upper bound of the random jitter that is added to the ejection time.
     pub max_ejection_time_jitter: Duration,
-    /// Hosts that may be ejected, percent.
+    /// Maximum percentage of hosts that may be ejected.
     pub max_ejection_percent: u32,
-    /// Whether one host may always be ejected, whatever the percentage.
+    /// Whether one host may be ejected regardless of `max_ejection_percent`.
     pub always_eject_one_host: bool,
-    /// Hosts with enough requests that success rates need.
+    /// Minimum number of hosts with enough request volume for success rate detection.
     pub success_rate_minimum_hosts: u32,
-    /// Requests of an interval that count as enough.
+    /// Minimum number of requests per interval for a host to be included in success rate detection.
     pub success_rate_request_volume: u32,
-    /// The factor of the standard deviation, thousandths.
+    /// Standard deviation factor for the success rate threshold, in thousandths.
     pub success_rate_stdev_factor: u32,
-    /// Percent of detections by success rate that eject.
+    /// Percentage of success rate detections that result in an ejection.
     pub enforcing_success_rate: u32,
-    /// The same by success rate of local origin, where split.
+    /// Percentage of local origin success rate detections that result in an ejection, if errors are split by origin.
     pub enforcing_local_origin_success_rate: u32,
-    /// Failures that eject, percent.
+    /// Failure percentage at which a host is detected as an outlier.
     pub failure_percentage_threshold: u32,
-    /// Percent of detections by failure percentage that eject; Envoy's default is 0.
+    /// Percentage of failure percentage detections that result in an ejection. Envoy's default is 0.
     pub enforcing_failure_percentage: u32,
-    /// The same of local origin, where split; Envoy's default is 0.
+    /// Percentage of local origin failure percentage detections that result in an ejection, if errors are split by
+    /// origin. Envoy's default is 0.
     pub enforcing_failure_percentage_local_origin: u32,
-    /// Hosts with enough requests that failure percentages need.
+    /// Minimum number of hosts with enough request volume for failure percentage detection.
     pub failure_percentage_minimum_hosts: u32,
-    /// Requests of an interval that count as enough.
+    /// Minimum number of requests per interval for a host to be included in failure percentage detection.
     pub failure_percentage_request_volume: u32,
-    /// Whether a success of active health checking un-ejects.
+    /// Whether a successful active health check ends an ejection.
     pub successful_active_health_check_uneject_host: bool,
 }
 
@@ -385,82 +386,81 @@ impl Default for OutlierDetection {
     }
 }
 
-/// Which HTTP a cluster's endpoints are spoken to in.
+/// The HTTP version used for connections to a cluster's endpoints.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum HttpProtocol {
     /// HTTP/1.1.
     #[default]
     Http1,
-    /// HTTP/2, with prior knowledge where there is no TLS.
+    /// HTTP/2, with prior knowledge on plaintext connections.
     Http2,
-    /// What the client speaks (`use_downstream_protocol_config`).
+    /// The protocol of the downstream connection (`use_downstream_protocol_config`).
     Downstream,
-    /// The same for gRPC, and HTTP/1.1 for all else.
+    /// The downstream protocol for gRPC requests, and HTTP/1.1 for all others.
     DownstreamForGrpc,
-    /// What ALPN says (`auto_config`).
+    /// The protocol negotiated by ALPN (`auto_config`).
     Alpn,
 }
 
-/// Options of HTTP towards endpoints.
+/// HTTP options for upstream connections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HttpProtocolOptions {
-    /// Which HTTP.
+    /// The HTTP version.
     pub protocol: HttpProtocol,
-    /// Options of HTTP/2.
+    /// HTTP/2 options.
     pub http2: Http2Options,
-    /// Silence after which an idle connection closes; none is Envoy's default (1 h), zero is
-    /// unlimited.
+    /// Time after which an idle connection is closed. `None` is Envoy's default (1 h), and zero disables the timeout.
     pub idle_timeout: Option<Duration>,
-    /// Requests on one connection; none or zero is unlimited.
+    /// Maximum number of requests per connection. `None` or zero is unlimited.
     pub max_requests_per_connection: Option<u32>,
-    /// The longest a connection lasts.
+    /// Maximum lifetime of a connection.
     pub max_connection_duration: Option<Duration>,
-    /// The longest a stream lasts.
+    /// Maximum duration of a stream.
     pub max_stream_duration: Option<Duration>,
-    /// Whether the spelling of header names is kept.
+    /// Whether the case of header names is preserved.
     pub preserve_header_case: bool,
-    /// Whether SNI is the request's authority.
+    /// Whether the SNI is set from the request's `:authority`.
     pub auto_sni: bool,
-    /// Whether the certificate must be for it.
+    /// Whether the server certificate must have a SAN that matches the request's `:authority`.
     pub auto_san_validation: bool,
-    /// Headers of a response; none is Envoy's default (100).
+    /// Maximum number of response headers. `None` is Envoy's default (100).
     pub max_response_headers_count: Option<u32>,
 }
 
-/// TCP keep-alive of connections to endpoints.
+/// TCP keepalive settings for upstream connections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TcpKeepalive {
-    /// Probes until a connection is dead.
+    /// Number of unacknowledged probes after which a connection is considered dead.
     pub probes: Option<u32>,
-    /// Seconds of silence until the first.
+    /// Idle time in seconds before the first probe.
     pub time_secs: Option<u32>,
-    /// Seconds between.
+    /// Interval between probes in seconds.
     pub interval_secs: Option<u32>,
 }
 
-/// The local end of connections to endpoints.
+/// The source address of upstream connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UpstreamBind {
-    /// The system's choice.
+    /// The operating system selects the address.
     Any,
-    /// This address (`127.0.0.6` for connections to the workload).
+    /// A fixed address, such as `127.0.0.6` for connections to the local workload.
     Address(IpAddr),
-    /// The client's, transparently.
+    /// The downstream client's address, for transparent proxying.
     Downstream,
 }
 
-/// How connections to endpoints are made.
+/// Socket options for upstream connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UpstreamConnection {
-    /// How long connecting may take; Envoy's default is 5 s.
+    /// Connect timeout. Envoy's default is 5 s.
     pub connect_timeout: Duration,
-    /// TCP keep-alive; none is off.
+    /// TCP keepalive settings. `None` disables keepalive.
     pub keepalive: Option<TcpKeepalive>,
-    /// The local end.
+    /// The source address.
     pub bind: UpstreamBind,
-    /// Soft limit of buffers, bytes; Envoy's default is 1 MiB.
+    /// Soft limit on the size of connection buffers in bytes. Envoy's default is 1 MiB.
     pub buffer_limit_bytes: u32,
-    /// Whether the PROXY protocol's header is sent, and its version.
+    /// Version of the PROXY protocol header to send. `None` sends no header.
     pub proxy_protocol: Option<u8>,
 }
 
@@ -476,66 +476,68 @@ impl Default for UpstreamConnection {
     }
 }
 
-/// TLS for endpoints with certain labels (`transport_socket_matches`).
+/// TLS settings for endpoints with specific labels (`transport_socket_matches`).
 #[derive(Clone, Debug, PartialEq)]
 pub struct TransportMatch {
-    /// Its name.
+    /// The name of the match.
     pub name: Arc<str>,
     /// Labels an endpoint must have in `envoy.transport_socket_match`, sorted by key.
     pub labels: Vec<(Arc<str>, Arc<str>)>,
-    /// TLS; none is plain.
+    /// TLS settings. `None` is plaintext.
     pub tls: Option<Arc<UpstreamTls>>,
 }
 
-/// Envoy's cluster.
+/// An upstream cluster, corresponding to Envoy's `Cluster`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Cluster {
-    /// Its name.
+    /// The cluster name.
     pub name: Arc<str>,
-    /// The name in statistics; none is `name`.
+    /// The name used in statistics. `None` uses `name`.
     pub alt_stat_name: Option<Arc<str>>,
-    /// How hosts are found.
+    /// The service discovery type.
     pub kind: ClusterKind,
-    /// The name asked of endpoint discovery; none is `name`.
+    /// The resource name to request from EDS. `None` uses `name`.
     pub eds_service_name: Option<Arc<str>>,
-    /// Hosts in the configuration: of `Static`, and names of the DNS kinds.
+    /// Inline endpoints: addresses for static clusters, and hostnames for DNS clusters.
     pub endpoints: Option<Arc<Endpoints>>,
-    /// How DNS is asked.
+    /// DNS resolution options.
     pub dns: DnsOptions,
-    /// How a host is chosen.
+    /// The load balancing policy.
     pub lb: LbPolicy,
-    /// What goes for every way of choosing.
+    /// Settings common to all load balancing policies.
     pub common_lb: CommonLb,
-    /// Subsets; none has none.
+    /// Subset load balancing settings. `None` disables subsets.
     pub subsets: Option<Arc<SubsetLb>>,
-    /// Limits.
+    /// Circuit breaker thresholds.
     pub thresholds: Thresholds,
-    /// Outlier detection; none is off.
+    /// Outlier detection settings. `None` disables outlier detection.
     pub outlier: Option<OutlierDetection>,
-    /// Options of HTTP.
+    /// Upstream HTTP options.
     pub http: HttpProtocolOptions,
-    /// How connections are made.
+    /// Upstream socket options.
     pub connection: UpstreamConnection,
-    /// TLS; none is plain.
+    /// Upstream TLS settings. `None` is plaintext.
     pub tls: Option<Arc<UpstreamTls>>,
-    /// TLS by endpoints' labels, the first that matches; where none does, `tls`.
+    /// TLS settings by endpoint labels. The first match applies, or `tls` if none matches.
     pub tls_matches: Vec<TransportMatch>,
-    /// Preconnection for each host: connections anticipated for each stream; 1 is none.
+    /// Number of streams to preconnect for per incoming stream, for each host. 1 disables preconnecting.
     pub per_upstream_preconnect_ratio: f64,
-    /// Original destination: the header that may name the host.
+    /// For original destination clusters: a request header that can override the destination.
     pub original_dst_header: Option<Arc<str>>,
-    /// Original destination: the port that replaces the connection's.
+    /// For original destination clusters: a port that overrides the destination port.
     pub original_dst_port: Option<u16>,
-    /// Services behind it from `istio.services`: host, name, namespace. For telemetry.
+    /// Host, name and namespace of the services that the cluster serves, from `istio.services` metadata. Used for
+    /// telemetry.
     pub services: Vec<(Arc<str>, Arc<str>, Arc<str>)>,
-    /// Outside the mesh, by `istio.external`: nothing is told there of the workload that asks.
+    /// True if the cluster is outside the mesh (`istio.external` metadata), so no metadata about the calling workload
+    /// is sent to it.
     pub external: bool,
-    /// The object that caused it (a destination rule or service entry).
+    /// The DestinationRule or ServiceEntry from which the cluster was generated.
     pub origin: Option<Origin>,
 }
 
 impl Cluster {
-    /// A cluster with Envoy's defaults: round robin, default limits, no outlier detection.
+    /// Creates a cluster with Envoy's defaults: round robin, default thresholds and no outlier detection.
     #[must_use]
     pub fn new(name: &str, kind: ClusterKind) -> Cluster {
         Cluster {
@@ -563,7 +565,7 @@ impl Cluster {
         }
     }
 
-    /// The name under which endpoint discovery knows its hosts.
+    /// Returns the EDS resource name of the cluster's endpoints.
     #[must_use]
     pub fn endpoints_name(&self) -> &Arc<str> {
         self.eds_service_name.as_ref().unwrap_or(&self.name)

@@ -1,4 +1,5 @@
-//! Endpoints, compact: 10,000 of them in about 1 MB, so a proxy can know a whole cluster.
+//! Endpoint configuration. The representation is compact (about 1 MB for 10,000 endpoints), so that a proxy can hold
+//! all endpoints of a Kubernetes cluster.
 
 use std::fmt;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4, SocketAddrV6};
@@ -8,7 +9,7 @@ use std::sync::Arc;
 /// the same workload.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Labels {
-    /// `envoy.lb` metadata: keys and values by which subsets are made, sorted by key.
+    /// `envoy.lb` metadata: the labels that define subsets, sorted by key.
     pub subset: Vec<(Arc<str>, Arc<str>)>,
     /// `envoy.transport_socket_match` metadata, sorted by key.
     pub transport: Vec<(Arc<str>, Arc<str>)>,
@@ -17,7 +18,7 @@ pub struct Labels {
 }
 
 impl Labels {
-    /// The value of a subset key.
+    /// Returns the value of a subset label.
     #[must_use]
     pub fn get(&self, key: &str) -> Option<&str> {
         self.subset
@@ -26,7 +27,7 @@ impl Labels {
             .map(|(_, value)| &**value)
     }
 
-    /// Whether every one of `wanted` is among the subset labels.
+    /// Returns true if the subset labels include all of `wanted`.
     #[must_use]
     pub fn contain(&self, wanted: &[(Arc<str>, Arc<str>)]) -> bool {
         wanted
@@ -35,35 +36,36 @@ impl Labels {
     }
 }
 
-/// What the control plane says about an endpoint's health.
+/// The health status of an endpoint, as reported by the control plane.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum EndpointHealth {
-    /// Unknown counts as healthy.
+    /// Healthy, or of unknown health.
     #[default]
     Healthy,
-    /// Gets less traffic.
+    /// Receives traffic only when there are too few healthy endpoints.
     Degraded,
-    /// Gets none but in panic.
+    /// Receives no traffic, except in panic mode.
     Unhealthy,
-    /// Is going away: gets no new requests but in panic.
+    /// Is being removed, and receives no new requests except in panic mode.
     Draining,
-    /// Timed out: as unhealthy.
+    /// The health check timed out. Treated as unhealthy.
     Timeout,
 }
 
-/// Where an endpoint is: an IPv4 address and port in six bytes, the rare others boxed.
+/// The address of an endpoint. An IPv4 address and port are stored inline in six bytes, and the rarer variants are
+/// boxed.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Address {
-    /// IPv4.
+    /// An IPv4 address and port.
     V4([u8; 4], u16),
-    /// IPv6.
+    /// An IPv6 address and port.
     V6(Box<([u8; 16], u16)>),
-    /// A name to be resolved (DNS clusters), and a port.
+    /// A hostname to resolve and a port, for DNS clusters.
     Name(Box<(Arc<str>, u16)>),
 }
 
 impl Address {
-    /// The socket address; none for a name.
+    /// Returns the socket address, or `None` for a hostname.
     #[must_use]
     pub fn socket(&self) -> Option<SocketAddr> {
         match self {
@@ -107,23 +109,23 @@ impl fmt::Debug for Address {
     }
 }
 
-/// One endpoint.
+/// An upstream endpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Endpoint {
-    /// Where it is.
+    /// The address and port.
     pub address: Address,
-    /// Its weight among its locality's; 1 where not said.
+    /// Load balancing weight within the locality. Defaults to 1.
     pub weight: u32,
-    /// What the control plane says about its health.
+    /// The health status reported by the control plane.
     pub health: EndpointHealth,
-    /// Its name, for automatic host rewriting; none where it has none.
+    /// The hostname for automatic host rewriting, if any.
     pub hostname: Option<Arc<str>>,
-    /// Its labels, shared.
+    /// The labels, shared with other endpoints of the same workload.
     pub labels: Arc<Labels>,
 }
 
 impl Endpoint {
-    /// A healthy endpoint of weight 1 without labels.
+    /// Creates a healthy endpoint with weight 1.
     #[must_use]
     pub fn new(address: SocketAddr, labels: Arc<Labels>) -> Endpoint {
         Endpoint {
@@ -136,25 +138,25 @@ impl Endpoint {
     }
 }
 
-/// A place.
+/// The topological location of an endpoint.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Locality {
     /// The region.
     pub region: Arc<str>,
     /// The zone.
     pub zone: Arc<str>,
-    /// The part of the zone.
+    /// The sub-zone.
     pub sub_zone: Arc<str>,
 }
 
-/// Endpoints of one place and priority.
+/// The endpoints of one locality and priority.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LocalityEndpoints {
-    /// The place.
+    /// The locality of these endpoints.
     pub locality: Locality,
-    /// 0 is tried first.
+    /// The priority level. 0 is the highest.
     pub priority: u32,
-    /// The place's weight; none takes no traffic where localities are weighted.
+    /// The locality weight. With locality-weighted load balancing, a locality without a weight receives no traffic.
     pub weight: Option<u32>,
     /// The endpoints.
     pub endpoints: Vec<Endpoint>,
@@ -163,20 +165,21 @@ pub struct LocalityEndpoints {
 /// A cluster's endpoints (`ClusterLoadAssignment`).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Endpoints {
-    /// The name asked for.
+    /// The EDS resource name.
     pub name: Arc<str>,
-    /// The endpoints by place.
+    /// The endpoints, grouped by locality and priority.
     pub localities: Vec<LocalityEndpoints>,
-    /// How many hosts count for one, percent; Envoy's default is 140.
+    /// Percentage by which the healthy fraction of a priority or locality is multiplied to get its availability.
+    /// Envoy's default is 140.
     pub overprovisioning_factor: u32,
-    /// Whether healthy localities' weights are kept whatever their health.
+    /// Whether the health of a priority is computed from host weights instead of host counts.
     pub weighted_priority_health: bool,
-    /// Shares of requests dropped before balancing, with their category.
+    /// Fractions of requests to drop before load balancing, each with its category.
     pub drop_overloads: Vec<(Arc<str>, super::Fraction)>,
 }
 
 impl Endpoints {
-    /// No endpoints yet.
+    /// Creates an assignment without endpoints.
     #[must_use]
     pub fn new(name: &str) -> Endpoints {
         Endpoints {

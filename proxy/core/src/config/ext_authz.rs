@@ -1,4 +1,4 @@
-//! A service that says who may pass: Envoy's `ext_authz`.
+//! Configuration of external authorization (Envoy's `ext_authz` filters).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,68 +9,69 @@ use super::matcher::StringMatcher;
 use crate::format::Format;
 use crate::metadata::{Metadata, MetadataMatcher};
 
-/// A service that the proxy calls for itself.
+/// An external service that the proxy calls on its own behalf.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ExternalService {
-    /// Where it is.
+    /// The cluster of the service.
     pub cluster: Arc<str>,
-    /// What it is called; none is the host in the cluster's name.
+    /// The `:authority` of each call. `None` uses the host in the cluster name.
     pub authority: Option<Arc<str>>,
-    /// Of one call, with connecting.
+    /// Timeout of one call, including connection setup.
     pub timeout: Duration,
-    /// Set in every call.
+    /// Headers to set in every call.
     pub headers: Vec<(HeaderName, Format)>,
 }
 
-/// The filter, of requests or of connections.
+/// Configuration of an HTTP or network `ext_authz` filter.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Authorizer {
-    /// Who is asked.
+    /// The authorization service.
     pub callee: ExternalService,
-    /// How, if not by gRPC.
+    /// Settings for an HTTP authorization service. `None` selects gRPC.
     pub http: Option<HttpAuthorizer>,
-    /// About whom; none is everybody.
+    /// Limits the check to requests with matching dynamic metadata. `None` checks all requests.
     pub only_if: Option<MetadataMatcher>,
-    /// The headers that it is shown; none is all by gRPC, and `authorization` by HTTP.
+    /// Request headers to include in the check. `None` includes all headers for gRPC, and `authorization` for HTTP.
     pub allowed_headers: Option<Vec<StringMatcher>>,
-    /// What it is shown of the body.
+    /// How much of the request body to include in the check.
     pub body: Option<BodyBuffering>,
-    /// Whether everybody passes while it gives no answer.
+    /// Whether requests are allowed when the service fails to respond (`failure_mode_allow`).
     pub fails_open: bool,
-    /// What requests get otherwise.
+    /// The response status when the service fails to respond and `fails_open` is false.
     pub status_on_error: u16,
-    /// Whether the route is looked for again after its changes.
+    /// Whether the route is selected again after the service has modified the request.
     pub clear_route_cache: bool,
 }
 
 impl Authorizer {
-    /// Whether it is asked about somebody of whom this is known.
+    /// Returns true if a request with this dynamic metadata must be checked.
     #[must_use]
     pub fn applies_to(&self, metadata: &Metadata) -> bool {
         self.only_if.as_ref().is_none_or(|it| it.matches(metadata))
     }
 }
 
-/// One that gets a likeness of the request, and allows it by answering 200.
+/// Settings for an HTTP authorization service, which receives a copy of the request and allows it by responding
+/// with 200.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct HttpAuthorizer {
-    /// Stands before the request's path.
+    /// Prefix to prepend to the request path.
     pub path_prefix: Arc<str>,
-    /// Headers of its consent that are set in the request,
+    /// Headers of an allow response that are set in the upstream request.
     pub to_upstream: Vec<StringMatcher>,
-    /// and those that are added to the response.
+    /// Headers of an allow response that are added to the response to the client.
     pub to_client: Vec<StringMatcher>,
-    /// Headers of its refusal that the client gets; empty is all.
+    /// Headers of a deny response that are sent to the client. An empty list sends all.
     pub to_denied_client: Vec<StringMatcher>,
 }
 
-/// How much of a body is waited for and shown.
+/// How much of the request body is buffered and sent to the authorization service (`with_request_body`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BodyBuffering {
-    /// No more than this.
+    /// Maximum number of body bytes.
     pub max_bytes: usize,
-    /// Whether the beginning of a longer one will do; else it gets 413.
+    /// Whether a longer body is truncated for the check. Otherwise the request is rejected with 413.
     pub partial: bool,
-    /// Whether gRPC carries it as bytes instead of text.
+    /// Whether a gRPC check carries the body as bytes instead of a string.
     pub as_bytes: bool,
 }

@@ -1,4 +1,5 @@
-//! Settings of HTTP filters, and their overrides a virtual host, route or weighted cluster.
+//! Configuration of the CORS and fault injection filters, and filter overrides per virtual host, route or weighted
+//! cluster.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,95 +12,94 @@ use super::rate_limit::LocalRateLimit;
 pub struct CorsPolicy {
     /// Origins that are allowed.
     pub allow_origins: Vec<StringMatcher>,
-    /// `access-control-allow-methods`; none sends no such header.
+    /// Value of `access-control-allow-methods`. `None` omits the header.
     pub allow_methods: Option<Arc<str>>,
-    /// `access-control-allow-headers`.
+    /// Value of `access-control-allow-headers`.
     pub allow_headers: Option<Arc<str>>,
-    /// `access-control-expose-headers`.
+    /// Value of `access-control-expose-headers`.
     pub expose_headers: Option<Arc<str>>,
-    /// `access-control-max-age`, seconds.
+    /// Value of `access-control-max-age`, in seconds.
     pub max_age: Option<Arc<str>>,
-    /// `access-control-allow-credentials: true`.
+    /// Whether to send `access-control-allow-credentials: true`.
     pub allow_credentials: Option<bool>,
-    /// The share of requests it is enforced for; none is all.
+    /// Fraction of requests for which the policy is enforced. `None` is all requests.
     pub enabled: Option<Fraction>,
-    /// Where not enforced: the share that is only counted.
+    /// Fraction of requests for which the policy is evaluated for statistics only, if it is not enforced.
     pub shadow_enabled: Option<Fraction>,
-    /// Whether a preflight whose origin does not match goes on to the upstream (Envoy's default
-    /// is true).
+    /// Whether a preflight request with a non-matching origin is forwarded upstream. Envoy's default is true.
     pub forward_not_matching_preflights: Option<bool>,
-    /// Whether private network access preflights are answered.
+    /// Whether Private Network Access preflight requests are allowed.
     pub allow_private_network_access: bool,
 }
 
-/// Envoy's HTTP fault filter.
+/// Configuration of Envoy's HTTP fault injection filter.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct FaultPolicy {
-    /// Delay before forwarding.
+    /// Delay to inject before forwarding.
     pub delay: Option<FaultDelay>,
-    /// Answer instead of forwarding.
+    /// Error response to send instead of forwarding.
     pub abort: Option<FaultAbort>,
-    /// Only requests to this cluster.
+    /// Limits faults to requests for this cluster.
     pub upstream_cluster: Option<Arc<str>>,
-    /// Only requests with these headers.
+    /// Limits faults to requests with these headers.
     pub headers: Vec<HeaderMatcher>,
-    /// Only requests whose `x-envoy-downstream-service-node` is one of these.
+    /// Limits faults to requests whose `x-envoy-downstream-service-node` is in this list.
     pub downstream_nodes: Vec<Arc<str>>,
-    /// Most faults at a time; none is unlimited.
+    /// Maximum number of concurrently active faults. `None` is unlimited.
     pub max_active_faults: Option<u32>,
 }
 
-/// How long to delay, and which share.
+/// An injected delay and the fraction of requests that it affects.
 #[derive(Clone, Debug, PartialEq)]
 pub enum FaultDelay {
-    /// A fixed time for a share of requests.
+    /// A fixed delay for a fraction of requests.
     Fixed {
-        /// How long.
+        /// Length of the delay.
         delay: Duration,
-        /// Which share.
+        /// Fraction of requests to delay.
         share: Fraction,
     },
-    /// The request says, in `x-envoy-fault-delay-request` (ms), for at most this share.
+    /// The request header `x-envoy-fault-delay-request` specifies the delay in milliseconds.
     Header {
-        /// The largest share; `x-envoy-fault-delay-request-percentage` may say less.
+        /// Maximum fraction of requests to delay. `x-envoy-fault-delay-request-percentage` can lower it.
         share: Fraction,
     },
 }
 
-/// What to answer, and which share.
+/// An injected error response and the fraction of requests that it affects.
 #[derive(Clone, Debug, PartialEq)]
 pub enum FaultAbort {
-    /// An HTTP status for a share of requests.
+    /// An HTTP status for a fraction of requests.
     Http {
-        /// The status.
+        /// The HTTP status code.
         status: u16,
-        /// Which share.
+        /// Fraction of requests to abort.
         share: Fraction,
     },
-    /// A gRPC status for a share of requests.
+    /// A gRPC status for a fraction of requests.
     Grpc {
-        /// The status.
+        /// The gRPC status code.
         status: u32,
-        /// Which share.
+        /// Fraction of requests to abort.
         share: Fraction,
     },
-    /// The request says, in `x-envoy-fault-abort-request` or `-grpc-request`.
+    /// The request header `x-envoy-fault-abort-request` or `x-envoy-fault-abort-grpc-request` specifies the status.
     Header {
-        /// The largest share; `x-envoy-fault-abort-request-percentage` may say less.
+        /// Maximum fraction of requests to abort. `x-envoy-fault-abort-request-percentage` can lower it.
         share: Fraction,
     },
 }
 
-/// Filter settings of one level (`typed_per_filter_config`). The most specific level that says
-/// something wins: weighted cluster, route, virtual host, route configuration, filter.
+/// Filter overrides at one configuration level (`typed_per_filter_config`). The most specific level with a setting
+/// wins: weighted cluster, route, virtual host, route configuration, filter.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct FilterOverrides {
-    /// The fault filter's.
+    /// Override for the fault injection filter.
     pub fault: Option<Arc<FaultPolicy>>,
-    /// The CORS filter's.
+    /// Override for the CORS filter.
     pub cors: Option<Arc<CorsPolicy>>,
-    /// The local rate limit filter's.
+    /// Override for the local rate limit filter.
     pub local_rate_limit: Option<Arc<LocalRateLimit>>,
-    /// Filters switched off here, by the name they have in the chain.
+    /// Names of the filters that are disabled at this level.
     pub disabled: Vec<Arc<str>>,
 }

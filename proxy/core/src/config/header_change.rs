@@ -1,4 +1,4 @@
-//! Additions and removals of headers.
+//! Header manipulation: headers to add to and remove from requests and responses.
 
 use std::sync::Arc;
 
@@ -6,40 +6,40 @@ use http::HeaderName;
 
 use crate::format::Format;
 
-/// What adding does where the header exists already.
+/// How a header addition treats an existing header of the same name.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum AppendAction {
-    /// Adds another value.
+    /// Appends a value, or adds the header if it is absent.
     #[default]
     AppendIfExistsOrAdd,
-    /// Leaves it alone where it exists.
+    /// Adds the header only if it is absent.
     AddIfAbsent,
-    /// Replaces every value.
+    /// Replaces all values, or adds the header if it is absent.
     OverwriteIfExistsOrAdd,
-    /// Replaces every value, and adds nothing where it is absent.
+    /// Replaces all values, and does nothing if the header is absent.
     OverwriteIfExists,
 }
 
 /// One header to add; the value is a format string with command operators.
 #[derive(Clone, Debug, PartialEq)]
 pub struct HeaderAddition {
-    /// The header's name in lower case; `:path`, `:authority` and `host` may be named too.
+    /// The lowercase header name, which may also be `:path`, `:authority` or `host`.
     pub name: Arc<str>,
-    /// The name as an index into a header map; none for pseudo-headers and `host`.
+    /// The parsed name for header map lookups. `None` for pseudo-headers and `host`.
     pub key: Option<HeaderName>,
-    /// The value.
+    /// The format string of the value.
     pub value: Format,
-    /// What to do where the header exists.
+    /// How to treat an existing header of the same name.
     pub action: AppendAction,
-    /// Whether it is added even where the value turns out empty.
+    /// Whether the header is added even if its value evaluates to an empty string.
     pub keep_empty_value: bool,
 }
 
 impl HeaderAddition {
-    /// An addition of `name` with `value` in Envoy's format syntax.
+    /// Creates an addition of header `name`, with `value` in Envoy's format string syntax.
     ///
     /// # Errors
-    /// [`ConfigError::Format`](super::ConfigError::Format) where the value does not parse.
+    /// [`ConfigError::Format`](super::ConfigError::Format) if the value does not parse.
     pub fn new(
         name: &str,
         value: &str,
@@ -70,18 +70,18 @@ impl HeaderAddition {
 /// Removals come before additions, as in Envoy.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct HeaderChanges {
-    /// Added to requests.
+    /// Headers to add to requests.
     pub request_add: Vec<HeaderAddition>,
-    /// Removed from requests.
+    /// Headers to remove from requests.
     pub request_remove: Vec<HeaderName>,
-    /// Added to responses.
+    /// Headers to add to responses.
     pub response_add: Vec<HeaderAddition>,
-    /// Removed from responses.
+    /// Headers to remove from responses.
     pub response_remove: Vec<HeaderName>,
 }
 
 impl HeaderChanges {
-    /// Whether nothing changes.
+    /// Returns true if there are no changes.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.request_add.is_empty()

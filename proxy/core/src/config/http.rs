@@ -1,4 +1,4 @@
-//! The HTTP connection manager.
+//! Configuration of the HTTP connection manager and its filter chain.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,323 +15,323 @@ use super::route::RouteConfiguration;
 use super::telemetry::Tracing;
 use crate::format::Format;
 
-/// Which HTTP a connection speaks.
+/// The HTTP version of downstream connections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Codec {
-    /// ALPN or the connection's first bytes say.
+    /// Detected from ALPN or from the first bytes of the connection.
     #[default]
     Auto,
     /// HTTP/1.1.
     Http1,
-    /// HTTP/2, also without TLS.
+    /// HTTP/2, with or without TLS.
     Http2,
 }
 
-/// Where routes come from.
+/// The source of a route configuration.
 #[derive(Clone, Debug, PartialEq)]
 pub enum RouteSource {
-    /// In the listener.
+    /// Embedded in the listener.
     Inline(Arc<RouteConfiguration>),
-    /// From the route discovery service, by name.
+    /// Requested by name from the route discovery service (RDS).
     Rds(Arc<str>),
 }
 
-/// What becomes of the response's `server` header.
+/// How the `server` response header is set.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ServerHeader {
-    /// It is the proxy's name.
+    /// Always set to the proxy's server name.
     #[default]
     Overwrite,
-    /// The proxy's name where the upstream sent none.
+    /// Set to the proxy's server name if the upstream did not send the header.
     AppendIfAbsent,
-    /// As the upstream sent it.
+    /// Passed through unchanged.
     PassThrough,
 }
 
-/// What becomes of `%2F` and the like in a path.
+/// How escaped slashes such as `%2F` in a path are handled.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum EscapedSlashes {
-    /// They stay.
+    /// The path is left unchanged.
     #[default]
     Keep,
-    /// The request is refused with 400.
+    /// The request is rejected with 400.
     Reject,
-    /// They are decoded and the client is redirected there.
+    /// The client is redirected to the unescaped path.
     UnescapeAndRedirect,
-    /// They are decoded.
+    /// The request is forwarded with the unescaped path.
     UnescapeAndForward,
 }
 
-/// What becomes of a port in the request's authority.
+/// Whether the port is removed from the request's `:authority`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum StripPort {
-    /// It stays.
+    /// The port is kept.
     #[default]
     Keep,
-    /// It goes where it is the listener's.
+    /// The port is removed if it equals the listener's port.
     Matching,
-    /// It goes.
+    /// The port is always removed.
     Any,
 }
 
-/// What becomes of `x-forwarded-client-cert`.
+/// How the `x-forwarded-client-cert` (XFCC) header is handled.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ForwardClientCert {
-    /// Removed.
+    /// The header is removed.
     #[default]
     Sanitize,
-    /// Kept where the connection is mTLS.
+    /// The header is forwarded if the connection uses mTLS.
     ForwardOnly,
-    /// The client's is appended where the connection is mTLS.
+    /// The client certificate details are appended if the connection uses mTLS.
     AppendForward,
-    /// The client's replaces it where the connection is mTLS.
+    /// The client certificate details replace the header if the connection uses mTLS.
     SanitizeSet,
-    /// Kept always.
+    /// The header is always forwarded.
     AlwaysForwardOnly,
 }
 
-/// What `x-forwarded-client-cert` tells of a client's certificate beside its digest.
+/// The client certificate details that `x-forwarded-client-cert` includes in addition to the hash.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ClientCertDetails {
-    /// The certificate itself, in PEM.
+    /// The PEM-encoded certificate.
     pub certificate: bool,
-    /// Whom it names.
+    /// The subject name.
     pub subject: bool,
-    /// URIs that it is for.
+    /// The URI SANs.
     pub uri: bool,
-    /// Names that it is for.
+    /// The DNS SANs.
     pub dns: bool,
 }
 
-/// Options of HTTP/1.
+/// HTTP/1 protocol options.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Http1Options {
-    /// Whether HTTP/1.0 is answered.
+    /// Whether HTTP/1.0 requests are accepted.
     pub accept_http_10: bool,
-    /// Whether the spelling of header names is kept.
+    /// Whether the case of header names is preserved.
     pub preserve_header_case: bool,
-    /// Whether absolute URLs are refused; Envoy accepts them by default.
+    /// Whether requests with an absolute URL are rejected. Envoy accepts them by default.
     pub reject_absolute_url: bool,
-    /// Whether trailers are kept.
+    /// Whether trailers are forwarded.
     pub enable_trailers: bool,
 }
 
-/// Options of HTTP/2.
+/// HTTP/2 protocol options.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Http2Options {
-    /// Streams at a time on one connection; none is Envoy's default (1,024).
+    /// Maximum number of concurrent streams per connection. `None` is Envoy's default (1,024).
     pub max_concurrent_streams: Option<u32>,
-    /// A stream's window; none is Envoy's default (16 MiB).
+    /// Initial flow control window of a stream. `None` is Envoy's default (16 MiB).
     pub initial_stream_window: Option<u32>,
-    /// A connection's window; none is Envoy's default (24 MiB).
+    /// Initial flow control window of a connection. `None` is Envoy's default (24 MiB).
     pub initial_connection_window: Option<u32>,
-    /// Whether CONNECT with `:protocol` is accepted.
+    /// Whether extended CONNECT (with `:protocol`) is accepted.
     pub allow_connect: bool,
-    /// A ping after this idle time.
+    /// Idle time after which a keepalive PING is sent.
     pub keepalive_interval: Option<Duration>,
-    /// How long to wait for its answer.
+    /// Timeout for the PING acknowledgement.
     pub keepalive_timeout: Option<Duration>,
 }
 
-/// An upgrade that is allowed or refused.
+/// Enables or disables one type of protocol upgrade.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Upgrade {
-    /// `websocket`, `CONNECT`, …; compared without case.
+    /// The upgrade type, such as `websocket` or `CONNECT`. Compared case-insensitively.
     pub kind: Arc<str>,
-    /// Whether it is allowed.
+    /// Whether the upgrade is allowed.
     pub enabled: bool,
 }
 
-/// The router filter.
+/// Options of the router filter.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RouterFilter {
-    /// Whether `x-envoy-*` headers are neither added nor believed.
+    /// Whether `x-envoy-*` headers are neither added nor trusted.
     pub suppress_envoy_headers: bool,
-    /// Whether `x-envoy-expected-rq-timeout-ms` of the request is believed.
+    /// Whether the request's `x-envoy-expected-rq-timeout-ms` header is honored.
     pub respect_expected_rq_timeout: bool,
 }
 
-/// An HTTP filter, in the chain's order.
+/// A filter in the HTTP filter chain.
 #[derive(Clone, Debug, PartialEq)]
 pub enum HttpFilter {
-    /// CORS; policies are in routes.
+    /// The CORS filter. Its policies are usually configured on routes.
     Cors {
         /// The filter's name.
         name: Arc<str>,
-        /// The policy where no route has one.
+        /// The default policy, for routes that have none.
         policy: Option<Arc<CorsPolicy>>,
     },
-    /// Faults.
+    /// The fault injection filter.
     Fault {
         /// The filter's name.
         name: Arc<str>,
-        /// The faults where no route has any.
+        /// The default faults, for routes that have none.
         policy: Arc<FaultPolicy>,
     },
-    /// The local rate limit.
+    /// The local rate limit filter.
     LocalRateLimit {
         /// The filter's name.
         name: Arc<str>,
-        /// The limit where no route has one.
+        /// The default limit, for routes that have none.
         limit: Arc<LocalRateLimit>,
     },
-    /// The global rate limit.
+    /// The global rate limit filter.
     RateLimit {
         /// The filter's name.
         name: Arc<str>,
-        /// The service and its ways.
+        /// The rate limit service and the filter's settings.
         filter: Arc<RateLimitFilter>,
     },
-    /// Who may do what.
+    /// The RBAC filter with enforced rules.
     Rbac {
         /// The filter's name.
         name: Arc<str>,
-        /// The policies.
+        /// The RBAC rules.
         rules: Arc<AccessRules>,
     },
-    /// Who would be refused.
+    /// The RBAC filter with shadow rules, which are not enforced.
     ShadowRbac {
         /// The filter's name.
         name: Arc<str>,
-        /// The policies.
+        /// The shadow rules.
         shadow: Arc<ShadowRules>,
     },
-    /// Who the user is.
+    /// The JWT authentication filter (`jwt_authn`).
     JwtAuthn {
         /// The filter's name.
         name: Arc<str>,
-        /// Issuers, and what is asked of which request.
+        /// The JWT providers, and the requirements for each request.
         rules: Arc<JwtAuthentication>,
     },
-    /// A service that is asked whether the request may pass.
+    /// The external authorization filter (`ext_authz`).
     ExtAuthz {
         /// The filter's name.
         name: Arc<str>,
-        /// The service and its ways.
+        /// The authorization service and the filter's settings.
         authorizer: Arc<Authorizer>,
     },
-    /// The router: the last.
+    /// The router filter, which is the last in the chain.
     Router(RouterFilter),
-    /// One that changes nothing here (statistics, ALPN, metadata exchange), by name.
+    /// The name of a filter that needs no processing here, such as the stats, ALPN or metadata exchange filter.
     Other(Arc<str>),
 }
 
-/// A change to local replies.
+/// A rule that modifies local replies.
 #[derive(Clone, Debug, PartialEq)]
 pub struct LocalReplyMapper {
-    /// Only these statuses; empty is all.
+    /// The statuses that the rule applies to. An empty list matches all.
     pub statuses: Vec<u16>,
-    /// Only replies with one of these response flags; empty is all.
+    /// The response flags of which one must be set. An empty list matches all replies.
     pub flags: Vec<Arc<str>>,
-    /// The status becomes this.
+    /// Replacement status.
     pub status: Option<u16>,
-    /// The body becomes this.
+    /// Replacement body.
     pub body: Option<Format>,
     /// `content-type` of the body.
     pub content_type: Option<Arc<str>>,
-    /// Headers added.
+    /// Headers to add.
     pub headers_to_add: Vec<HeaderAddition>,
 }
 
-/// What becomes of a request's scheme (`scheme_header_transformation`).
+/// How a request's `:scheme` is set (`scheme_header_transformation`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Scheme {
-    /// It is the client's.
+    /// The client's scheme is kept.
     #[default]
     Kept,
-    /// It is `https`, or `http`, whatever the client said.
+    /// The scheme is overwritten with `https` or `http`.
     Overwritten {
-        /// `https`
+        /// True for `https`, false for `http`.
         https: bool,
     },
-    /// It tells how the upstream is spoken to.
+    /// The scheme reflects whether the upstream connection uses TLS.
     MatchUpstream,
 }
 
 /// Envoy's HTTP connection manager.
 #[derive(Clone, Debug, PartialEq)]
 pub struct HttpConnectionManager {
-    /// The name in statistics.
+    /// The prefix of statistic names.
     pub stat_prefix: Arc<str>,
-    /// Which HTTP.
+    /// The downstream HTTP version.
     pub codec: Codec,
-    /// The routes.
+    /// The source of the route configuration.
     pub routes: RouteSource,
-    /// The filters in order.
+    /// The HTTP filter chain, in order.
     pub filters: Vec<HttpFilter>,
     /// The `server` header's value; Envoy's default is `envoy`.
     pub server_name: Arc<str>,
-    /// What becomes of `server`.
+    /// How the `server` response header is set.
     pub server_header: ServerHeader,
-    /// `via` added to both.
+    /// Value to append to the `via` header of requests and responses.
     pub via: Option<Arc<str>>,
-    /// Whether the peer's address is the client's (an edge), not `x-forwarded-for`.
+    /// Whether the client address is the peer address (as for an edge proxy) instead of coming from `x-forwarded-for`.
     pub use_remote_address: bool,
-    /// Trusted proxies before this one.
+    /// Number of trusted proxies in front of this one.
     pub xff_num_trusted_hops: u32,
-    /// Whether `x-forwarded-for` is not appended to.
+    /// Whether to skip appending the peer address to `x-forwarded-for`.
     pub skip_xff_append: bool,
-    /// Clients that count as internal (`internal_address_config`); their `x-envoy-*` headers are
-    /// believed. Envoy's default is none.
+    /// CIDRs of the clients that count as internal (`internal_address_config`), whose `x-envoy-*` headers are trusted.
+    /// Empty by default, as in Envoy.
     pub internal_addresses: Vec<Cidr>,
-    /// What becomes of `x-forwarded-client-cert`.
+    /// How the `x-forwarded-client-cert` header is handled.
     pub forward_client_cert: ForwardClientCert,
-    /// What it tells.
+    /// The certificate details to include in `x-forwarded-client-cert`.
     pub client_cert_details: ClientCertDetails,
     /// Whether `.` and `..` are resolved before routing.
     pub normalize_path: bool,
     /// Whether `//` becomes `/` before routing.
     pub merge_slashes: bool,
-    /// What becomes of `%2F`.
+    /// How escaped slashes (`%2F`) in the path are handled.
     pub escaped_slashes: EscapedSlashes,
-    /// What becomes of the authority's port.
+    /// Whether the port is removed from `:authority`.
     pub strip_port: StripPort,
-    /// Whether a trailing dot of the authority goes.
+    /// Whether a trailing dot is removed from the host in `:authority`.
     pub strip_trailing_host_dot: bool,
-    /// What becomes of `:scheme`.
+    /// How `:scheme` is set.
     pub scheme: Scheme,
-    /// Whether `x-request-id` is made where absent.
+    /// Whether `x-request-id` is generated if it is absent.
     pub generate_request_id: bool,
-    /// Whether an edge keeps the client's `x-request-id`.
+    /// Whether an edge proxy keeps the `x-request-id` of an external client.
     pub preserve_external_request_id: bool,
     /// Whether responses carry `x-request-id`.
     pub always_set_request_id_in_response: bool,
-    /// Silence of a stream; Envoy's default is 5 min, zero is unlimited.
+    /// Idle timeout of a stream. Envoy's default is 5 min, and zero disables it.
     pub stream_idle_timeout: Duration,
-    /// The whole request's arrival; zero is unlimited.
+    /// Timeout for receiving the entire request. Zero disables it.
     pub request_timeout: Duration,
-    /// The request headers' arrival; zero is unlimited.
+    /// Timeout for receiving the request headers. Zero disables it.
     pub request_headers_timeout: Duration,
-    /// A connection without streams; Envoy's default is 1 h, zero is unlimited.
+    /// Idle timeout of a connection without streams. Envoy's default is 1 h, and zero disables it.
     pub idle_timeout: Duration,
-    /// The longest a connection lasts before it drains.
+    /// Maximum lifetime of a connection, after which it is drained.
     pub max_connection_duration: Option<Duration>,
-    /// The longest a stream lasts.
+    /// Maximum duration of a stream.
     pub max_stream_duration: Option<Duration>,
-    /// How long between the first GOAWAY and the last; Envoy's default is 5 s.
+    /// Time between the first and the final GOAWAY when draining. Envoy's default is 5 s.
     pub drain_timeout: Duration,
-    /// Requests on one connection; none or zero is unlimited.
+    /// Maximum number of requests per connection. `None` or zero is unlimited.
     pub max_requests_per_connection: Option<u32>,
-    /// Bytes of request headers; Envoy's default is 60 KiB.
+    /// Maximum size of the request headers in bytes. Envoy's default is 60 KiB.
     pub max_request_headers_bytes: u32,
-    /// Headers of a request; Envoy's default is 100.
+    /// Maximum number of request headers. Envoy's default is 100.
     pub max_headers_count: u32,
-    /// Options of HTTP/1.
+    /// HTTP/1 protocol options.
     pub http1: Http1Options,
-    /// Options of HTTP/2.
+    /// HTTP/2 protocol options.
     pub http2: Http2Options,
-    /// Upgrades allowed.
+    /// The protocol upgrades that are allowed.
     pub upgrades: Vec<Upgrade>,
     /// Access logs.
     pub access_logs: Vec<AccessLog>,
-    /// Changes to local replies, the first that matches.
+    /// Rules that modify local replies. The first match applies.
     pub local_replies: Vec<LocalReplyMapper>,
-    /// Spans; without, the headers of traces pass as any others.
+    /// Tracing configuration. If it is `None`, trace headers are forwarded like any other header.
     pub tracing: Option<Box<Tracing>>,
 }
 
 impl HttpConnectionManager {
-    /// A connection manager with Envoy's defaults and the router as only filter.
+    /// Creates a connection manager with Envoy's defaults and only the router filter.
     #[must_use]
     pub fn new(stat_prefix: &str, routes: RouteSource) -> HttpConnectionManager {
         HttpConnectionManager {
@@ -376,7 +376,7 @@ impl HttpConnectionManager {
         }
     }
 
-    /// The router filter's options.
+    /// Returns the options of the router filter.
     #[must_use]
     pub fn router(&self) -> RouterFilter {
         self.filters

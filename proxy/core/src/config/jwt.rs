@@ -1,4 +1,4 @@
-//! Whose JSON Web Tokens are believed, and which requests need them: Envoy's `jwt_authn`.
+//! JWT authentication configuration (Envoy's `jwt_authn`): the trusted providers, and which requests require a token.
 
 use std::sync::Arc;
 
@@ -7,66 +7,66 @@ use http::HeaderName;
 use super::route::RouteMatch;
 use crate::jwt::Jwks;
 
-/// The filter.
+/// Configuration of the JWT authentication filter.
 #[derive(Clone, Debug, PartialEq)]
 pub struct JwtAuthentication {
-    /// In the order of their names.
+    /// The providers, sorted by provider name.
     pub issuers: Vec<Arc<Issuer>>,
-    /// The first that matches a request counts; without one, nothing is asked of it.
+    /// Requirements by request match. The first match applies, and a request that matches none needs no token.
     pub rules: Vec<(RouteMatch, Requirement)>,
-    /// Whether a browser's question before a request from another origin needs no token.
+    /// Whether CORS preflight requests are exempt from authentication.
     pub bypass_cors_preflight: bool,
 }
 
-/// Envoy's provider.
+/// A JWT issuer, corresponding to Envoy's `JwtProvider`.
 #[derive(Debug, Default, PartialEq)]
 pub struct Issuer {
-    /// What its tokens have as `iss`; none takes any.
+    /// The required `iss` claim. `None` accepts any issuer.
     pub name: Option<Arc<str>>,
-    /// A token must be for one of these, if there are any.
+    /// Allowed audiences. If the list is not empty, a token must have one of them.
     pub audiences: Vec<Arc<str>>,
-    /// What it signs with.
+    /// The issuer's verification keys (JWKS).
     pub keys: Jwks,
-    /// How far its clock and ours may be apart.
+    /// Tolerated clock skew in seconds when checking `exp` and `nbf`.
     pub clock_skew_s: u64,
-    /// Where its tokens are looked for.
+    /// The locations in a request from which tokens are extracted.
     pub locations: Vec<TokenLocation>,
-    /// Whether the token stays in the request.
+    /// Whether the token is forwarded upstream instead of being removed.
     pub forward: bool,
-    /// The header that gets the payload as it is in the token.
+    /// The header that receives the token's payload, encoded as it is in the token.
     pub payload_header: Option<HeaderName>,
-    /// Headers that get a claim, by the keys that lead to it.
+    /// Headers that receive a claim, each with the path of the claim.
     pub claim_headers: Vec<(HeaderName, Vec<Arc<str>>)>,
-    /// The key of the claims in the request's metadata.
+    /// The dynamic metadata key under which the claims are stored.
     pub metadata_key: Option<Arc<str>>,
-    /// Claims that are lists there, of the words in their text.
+    /// Space-delimited claims, which are stored in the metadata as lists.
     pub space_delimited_claims: Vec<Arc<str>>,
-    /// Whether the route is looked for again, now that claims are known.
+    /// Whether the route is selected again after the claims are known.
     pub clear_route_cache: bool,
 }
 
-/// Where a request has a token.
+/// A location from which a JWT is extracted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TokenLocation {
-    /// In a header, after this text.
+    /// A header, in which the token follows this prefix.
     Header(HeaderName, Arc<str>),
-    /// In the query.
+    /// A query parameter.
     Parameter(Arc<str>),
-    /// In a cookie.
+    /// A cookie.
     Cookie(Arc<str>),
 }
 
-/// What is asked of a request.
+/// The JWT requirement for a request.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Requirement {
-    /// A good token of this issuer.
+    /// Requires a valid token from this issuer.
     Issuer(Arc<Issuer>),
-    /// One of these.
+    /// At least one of the requirements must be met.
     Any(Vec<Requirement>),
-    /// All of these.
+    /// All of the requirements must be met.
     All(Vec<Requirement>),
-    /// No token, or good ones.
+    /// Allows a request without a token, but rejects invalid tokens (`allow_missing`).
     AllowMissing,
-    /// Nothing, but good tokens count.
+    /// Allows every request, and uses the claims of valid tokens (`allow_missing_or_failed`).
     AllowMissingOrFailed,
 }

@@ -13,88 +13,87 @@ use super::route::WeightedCluster;
 use super::telemetry::MetricOverride;
 use super::tls::DownstreamTls;
 
-/// Which way traffic of a listener flows.
+/// The direction of a listener's traffic, relative to the local workload.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum TrafficDirection {
-    /// Not said.
+    /// The direction is not specified.
     #[default]
     Unspecified,
-    /// To the workload.
+    /// Traffic to the workload.
     Inbound,
-    /// From the workload.
+    /// Traffic from the workload.
     Outbound,
 }
 
-/// Envoy's listener.
+/// A listener, corresponding to Envoy's `Listener`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Listener {
-    /// Its name.
+    /// The listener name.
     pub name: Arc<str>,
-    /// Where it listens, or what original destinations it takes where `bind_to_port` is false;
-    /// an unspecified address takes every destination of that port.
+    /// The address to bind. If `bind_to_port` is false, it is the original destination that the listener handles, and
+    /// an unspecified IP matches every destination with that port.
     pub address: SocketAddr,
-    /// More such addresses.
+    /// Additional addresses, with the same meaning as `address`.
     pub additional_addresses: Vec<SocketAddr>,
-    /// Whether it has a socket of its own.
+    /// Whether the listener binds its own socket.
     pub bind_to_port: bool,
     /// Whether connections are handed to the listener of their original destination.
     pub use_original_dst: bool,
     /// Whether the socket is transparent (TPROXY).
     pub transparent: bool,
-    /// Which way traffic flows.
+    /// The traffic direction.
     pub direction: TrafficDirection,
-    /// What is looked at before a chain is chosen.
+    /// The listener filters, which run before a filter chain is selected.
     pub listener_filters: ListenerFilters,
     /// Filter chains.
     pub filter_chains: Vec<FilterChain>,
-    /// The chain where none matches; none closes the connection.
+    /// The filter chain to use if no other matches. If it is `None`, the connection is closed.
     pub default_filter_chain: Option<FilterChain>,
-    /// Soft limit of buffers, bytes; Envoy's default is 1 MiB.
+    /// Soft limit on the size of connection buffers in bytes. Envoy's default is 1 MiB.
     pub buffer_limit_bytes: u32,
-    /// Connections at a time; none is unlimited.
+    /// Maximum number of concurrent connections. `None` is unlimited.
     pub connection_limit: Option<u64>,
-    /// Access logs of connections without a chain.
+    /// Access logs for connections that match no filter chain.
     pub access_logs: Vec<AccessLog>,
-    /// The object that caused it.
+    /// The resource from which the listener was generated.
     pub origin: Option<Origin>,
 }
 
-/// What is looked at before a chain is chosen.
+/// The listener filters, which inspect a connection before a filter chain is selected.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ListenerFilters {
-    /// The destination before interception.
+    /// Whether to recover the original destination of an intercepted connection.
     pub original_dst: bool,
-    /// SNI and ALPN of a TLS hello.
+    /// Whether to read the SNI and ALPN from a TLS ClientHello.
     pub tls_inspector: bool,
-    /// Whether the first bytes are HTTP.
+    /// Whether to detect HTTP from the first bytes.
     pub http_inspector: bool,
-    /// The PROXY protocol's header.
+    /// Whether to read a PROXY protocol header.
     pub proxy_protocol: bool,
-    /// How long to wait for the first bytes; zero is for ever, Envoy's default is 15 s.
+    /// Timeout for the first bytes. Envoy's default is 15 s, and zero disables it.
     pub timeout: Option<Duration>,
-    /// Whether the connection goes on when they did not come.
+    /// Whether the connection continues after that timeout instead of being closed.
     pub continue_on_timeout: bool,
-    /// Ports whose connections are not inspected (server-first protocols), sorted.
-    /// Empty inspects all.
+    /// Sorted ports for which the TLS inspector is skipped (server-first protocols). If empty, all ports are inspected.
     pub tls_inspector_disabled: PortRanges,
-    /// The same of the HTTP inspector.
+    /// Ports for which the HTTP inspector is skipped.
     pub http_inspector_disabled: PortRanges,
 }
 
-/// At most a few port ranges `[start, end)`: enough for Envoy's filter-disabling predicates that
-/// the control plane makes.
+/// A small, fixed-capacity set of port ranges `[start, end)`, sufficient for the `filter_disabled` predicates that the
+/// control plane generates.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PortRanges {
     ranges: [(u16, u16); MAX_PORT_RANGES],
     count: u8,
 }
 
-/// Ports a listener may exempt from inspection; a pod with more server-first ports than this has
-/// the rest inspected with a timeout.
+/// Maximum number of port ranges that a listener can exempt from inspection. Further server-first ports of a pod are
+/// inspected with a timeout.
 const MAX_PORT_RANGES: usize = 16;
 
 impl PortRanges {
-    /// Adds `[start, end)`; false where there is no room left.
+    /// Adds the range `[start, end)`. Returns false if the set is full.
     pub fn add(&mut self, start: u16, end: u16) -> bool {
         let Some(slot) = self.ranges.get_mut(usize::from(self.count)) else {
             return false;
@@ -104,7 +103,7 @@ impl PortRanges {
         true
     }
 
-    /// Whether `port` is in one of them.
+    /// Returns true if `port` is in one of the ranges.
     #[must_use]
     pub fn contains(&self, port: u16) -> bool {
         self.ranges[..usize::from(self.count)]
@@ -113,17 +112,17 @@ impl PortRanges {
     }
 }
 
-/// A network prefix.
+/// An IP address range in CIDR notation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Cidr {
-    /// The address.
+    /// The network address.
     pub address: IpAddr,
-    /// Bits that count.
+    /// The prefix length.
     pub bits: u8,
 }
 
 impl Cidr {
-    /// Whether `address` is within.
+    /// Returns true if the range contains `address`.
     #[must_use]
     pub fn contains(&self, address: IpAddr) -> bool {
         match (self.address, address) {
@@ -140,92 +139,92 @@ impl Cidr {
     }
 }
 
-/// Where a connection comes from.
+/// The kind of source that a filter chain matches.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum SourceType {
-    /// Anywhere.
+    /// Any source.
     #[default]
     Any,
-    /// This machine.
+    /// The same IP address as the destination, or a loopback address.
     SameIpOrLoopback,
-    /// Another.
+    /// Another host.
     External,
 }
 
-/// Which connections a chain takes. Envoy narrows in the order of these fields, each time to
-/// the most specific.
+/// Match criteria of a filter chain. Like Envoy, the proxy applies them in field order and keeps the most specific
+/// match at each step.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct FilterChainMatch {
-    /// The destination's port.
+    /// The destination port.
     pub destination_port: Option<u16>,
-    /// The destination's address; empty is any.
+    /// Destination CIDRs. An empty list matches any address.
     pub prefix_ranges: Vec<Cidr>,
-    /// SNI: exact or `*.suffix`; empty is any.
+    /// SNI names, either exact or `*.suffix`. An empty list matches any name.
     pub server_names: Vec<Arc<str>>,
-    /// `tls`, `raw_buffer`; empty is any.
+    /// `tls` or `raw_buffer`. An empty string matches both.
     pub transport_protocol: Arc<str>,
-    /// ALPN or detected protocols (`http/1.1`, `h2c`, `istio-…`); empty is any.
+    /// ALPN or detected protocols, such as `http/1.1`, `h2c` or `istio-…`. An empty list matches any protocol.
     pub application_protocols: Vec<Arc<str>>,
-    /// The directly connected peer's address; empty is any.
+    /// CIDRs of the directly connected peer. An empty list matches any address.
     pub direct_source_prefix_ranges: Vec<Cidr>,
-    /// Where it comes from.
+    /// Whether the source must be local or external.
     pub source_type: SourceType,
-    /// The source's address; empty is any.
+    /// Source CIDRs. An empty list matches any address.
     pub source_prefix_ranges: Vec<Cidr>,
-    /// The source's port; empty is any.
+    /// Source ports. An empty list matches any port.
     pub source_ports: Vec<u16>,
 }
 
 /// A filter chain.
 #[derive(Clone, Debug, PartialEq)]
 pub struct FilterChain {
-    /// Its name.
+    /// The name of the filter chain.
     pub name: Arc<str>,
-    /// Which connections.
+    /// The criteria that select this chain.
     pub matches: FilterChainMatch,
-    /// TLS towards the client.
+    /// Downstream TLS settings.
     pub tls: Option<Arc<DownstreamTls>>,
-    /// How long the TLS handshake may take.
+    /// Timeout for the TLS handshake.
     pub handshake_timeout: Option<Duration>,
-    /// Who of them may be here: all of these must let a connection pass.
+    /// Network authorization filters, all of which must allow a connection.
     pub access: Vec<NetworkAuthzFilter>,
-    /// How Istio's metrics of them differ from the usual, in this order.
+    /// Overrides of the Istio standard metrics, applied in order.
     pub metrics: Arc<[MetricOverride]>,
-    /// What happens to them.
+    /// The terminal network filter.
     pub filter: Filter,
-    /// The object that caused it.
+    /// The resource from which the filter chain was generated.
     pub origin: Option<Origin>,
 }
 
-/// What a filter chain does.
+/// The terminal network filter of a filter chain.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Filter {
-    /// HTTP.
+    /// The HTTP connection manager.
     Http(Arc<HttpConnectionManager>),
-    /// Bytes.
+    /// The TCP proxy.
     Tcp(Arc<TcpProxy>),
-    /// Closes the connection at once (a chain without filters).
+    /// Closes the connection immediately. Used for a chain without filters.
     Close,
 }
 
 /// Envoy's TCP proxy.
 #[derive(Clone, Debug, PartialEq)]
 pub struct TcpProxy {
-    /// The name in statistics.
+    /// The prefix of statistic names.
     pub stat_prefix: Arc<str>,
-    /// The cluster; used where `weighted` is empty.
+    /// The upstream cluster, used if `weighted` is empty.
     pub cluster: Arc<str>,
-    /// Clusters by weight.
+    /// Upstream clusters with weights.
     pub weighted: Vec<WeightedCluster>,
     /// Subset labels that hosts must have, sorted by key.
     pub metadata_match: Vec<(Arc<str>, Arc<str>)>,
-    /// Silence in both directions; Envoy's default is 1 h, zero is unlimited.
+    /// Timeout when no data flows in either direction. Envoy's default is 1 h, and zero disables it.
     pub idle_timeout: Duration,
-    /// The longest a connection lasts.
+    /// Maximum lifetime of a connection.
     pub max_connection_duration: Option<Duration>,
-    /// How often connecting is tried; Envoy's default is 1.
+    /// Maximum number of upstream connection attempts. Envoy's default is 1.
     pub max_connect_attempts: u32,
-    /// What is hashed (the source address).
+    /// The hash policy for consistent hashing, which can use the source IP address.
     pub hash_policy: Vec<HashPolicy>,
     /// Access logs.
     pub access_logs: Vec<AccessLog>,

@@ -7,7 +7,7 @@ use ::http::HeaderName;
 
 use super::ConfigError;
 
-/// A regular expression that must match the whole text, as Envoy uses RE2.
+/// A regular expression with RE2 syntax that must match the entire input, as in Envoy.
 #[derive(Clone)]
 pub struct Regex {
     source: Arc<str>,
@@ -19,7 +19,7 @@ impl Regex {
     /// Compiles `source`.
     ///
     /// # Errors
-    /// [`ConfigError::Regex`] where it is no expression or needs too much memory.
+    /// [`ConfigError::Regex`] if the pattern is invalid or exceeds the size limit.
     pub fn new(source: &str) -> Result<Regex, ConfigError> {
         let failed = |error: trireme_re2::Error| ConfigError::Regex {
             pattern: source.to_owned(),
@@ -36,20 +36,20 @@ impl Regex {
         })
     }
 
-    /// The expression's text.
+    /// Returns the pattern.
     #[must_use]
     pub fn source(&self) -> &str {
         &self.source
     }
 
-    /// Whether the whole of `text` matches.
+    /// Returns true if the pattern matches all of `text`.
     #[must_use]
     pub fn matches(&self, text: &str) -> bool {
         self.anchored.is_match(text)
     }
 
-    /// Replaces every match in `text`; `substitution` in RE2's spelling (`\1` a group, `\0` the
-    /// whole match, `\\` a backslash).
+    /// Replaces every match in `text`. `substitution` uses RE2 syntax: `\1` is a group, `\0` the whole match and `\\` a
+    /// backslash.
     #[must_use]
     pub fn replace_all(&self, text: &str, substitution: &str) -> String {
         let mut out = String::with_capacity(text.len());
@@ -91,44 +91,44 @@ impl PartialEq for Regex {
     }
 }
 
-/// How a string must look.
+/// A pattern that a string must match.
 #[derive(Clone, Debug, PartialEq)]
 pub enum StringMatch {
-    /// Equal to this.
+    /// The string equals this value.
     Exact(Arc<str>),
-    /// Begins with this.
+    /// The string starts with this value.
     Prefix(Arc<str>),
-    /// Ends with this.
+    /// The string ends with this value.
     Suffix(Arc<str>),
-    /// Contains this.
+    /// The string contains this value.
     Contains(Arc<str>),
-    /// Matches the whole expression. `ignore_case` has no effect on it.
+    /// The entire string matches the regular expression. `ignore_case` has no effect.
     Regex(Regex),
 }
 
 /// Envoy's `StringMatcher`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct StringMatcher {
-    /// How the string must look.
+    /// The pattern to match.
     pub pattern: StringMatch,
-    /// Whether ASCII letters match in either case.
+    /// Whether matching is ASCII case-insensitive.
     pub ignore_case: bool,
 }
 
-/// How a path must look.
+/// A pattern that a request path must match.
 #[derive(Clone, Debug, PartialEq)]
 pub enum PathMatch {
-    /// The path with its query begins with this.
+    /// The path, including its query string, starts with this value.
     Prefix(Arc<str>),
-    /// The path without query equals this.
+    /// The path without its query string equals this value.
     Exact(Arc<str>),
-    /// The path without query matches the whole expression.
+    /// The entire path without its query string matches the regular expression.
     Regex(Regex),
-    /// The path without query equals this or continues with `/`. No trailing slash here.
+    /// The path without its query string equals this value or continues it with `/`. The value has no trailing slash.
     SeparatedPrefix(Arc<str>),
-    /// CONNECT requests.
+    /// Matches CONNECT requests.
     Connect,
-    /// A pattern of Envoy's URI template matcher, compiled to an expression.
+    /// A pattern of Envoy's URI template matcher, compiled to a regular expression.
     Template(Regex),
 }
 
@@ -136,20 +136,20 @@ pub enum PathMatch {
 /// `:scheme`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct HeaderMatcher {
-    /// The header's name in lower case.
+    /// The lowercase header name.
     pub name: Arc<str>,
-    /// The name as an index into a header map; none for pseudo-headers and `host`.
+    /// The parsed name for header map lookups. `None` for pseudo-headers and `host`.
     pub key: Option<HeaderName>,
-    /// What the value must be.
+    /// The condition on the value.
     pub matcher: HeaderMatch,
-    /// Whether the answer is turned around.
+    /// Whether the result is inverted.
     pub invert: bool,
     /// Whether an absent header counts as one with an empty value.
     pub treat_missing_as_empty: bool,
 }
 
 impl HeaderMatcher {
-    /// A matcher for `name`, neither inverted nor lenient about absence.
+    /// Creates a matcher for header `name`, with `invert` and `treat_missing_as_empty` off.
     #[must_use]
     pub fn new(name: &str, matcher: HeaderMatch) -> HeaderMatcher {
         let name = name.to_ascii_lowercase();
@@ -168,18 +168,18 @@ impl HeaderMatcher {
     }
 }
 
-/// What a header's value must be. Of several values of one name one is enough.
+/// A condition on a header's value. If the header has several values, one match is sufficient.
 #[derive(Clone, Debug, PartialEq)]
 pub enum HeaderMatch {
-    /// Present (true) or absent (false).
+    /// The header is present (true) or absent (false).
     Present(bool),
-    /// As the string matcher says.
+    /// The value matches the string matcher.
     String(StringMatcher),
-    /// A decimal integer in `[start, end)`.
+    /// The value is a decimal integer in `[start, end)`.
     Range {
-        /// The smallest that matches.
+        /// Inclusive lower bound.
         start: i64,
-        /// The first past the range.
+        /// Exclusive upper bound.
         end: i64,
     },
 }
@@ -189,35 +189,35 @@ pub enum HeaderMatch {
 pub struct QueryMatcher {
     /// The parameter's name.
     pub name: Arc<str>,
-    /// What its first value must be.
+    /// The condition on the parameter's first value.
     pub matcher: QueryMatch,
 }
 
-/// What a query parameter must be.
+/// A condition on a query parameter.
 #[derive(Clone, Debug, PartialEq)]
 pub enum QueryMatch {
-    /// Present (true) or absent (false).
+    /// The parameter is present (true) or absent (false).
     Present(bool),
-    /// As the string matcher says.
+    /// The value matches the string matcher.
     String(StringMatcher),
 }
 
-/// A share of requests: `numerator` of `denominator` (100, 10,000 or 1,000,000).
+/// A fraction of requests, like Envoy's `FractionalPercent`. The denominator is 100, 10,000 or 1,000,000.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fraction {
-    /// Requests that count.
+    /// The number of selected requests per `denominator`.
     pub numerator: u32,
-    /// Of how many.
+    /// The denominator: 100, 10,000 or 1,000,000.
     pub denominator: u32,
 }
 
 impl Fraction {
-    /// Every request.
+    /// Selects every request.
     pub const ALL: Fraction = Fraction::percent(100);
-    /// No request.
+    /// Selects no request.
     pub const NONE: Fraction = Fraction::percent(0);
 
-    /// Whole percents.
+    /// Creates a fraction from a whole percentage.
     #[must_use]
     pub const fn percent(percent: u32) -> Fraction {
         Fraction {
@@ -226,8 +226,8 @@ impl Fraction {
         }
     }
 
-    /// Whether `draw` (uniform in 64 bits) falls within the share: `draw % denominator <
-    /// numerator`, as Envoy evaluates it.
+    /// Returns true if a uniformly distributed 64-bit value falls within the fraction. As in Envoy, the test is `random
+    /// % denominator < numerator`.
     #[must_use]
     pub fn covers(self, random: u64) -> bool {
         self.denominator != 0 && random % u64::from(self.denominator) < u64::from(self.numerator)

@@ -1,8 +1,8 @@
-//! The configuration a proxy runs: what the control plane sent, parsed, checked and immutable.
+//! The proxy's configuration: the resources from the control plane, parsed, validated and immutable.
 //!
-//! `trireme-xds` builds these types from Envoy's messages; the names follow Envoy's fields, so
-//! that Envoy's reference explains each. Everything is `Arc`-shared: a new [`Snapshot`] shares
-//! what did not change with the one before.
+//! `trireme-xds` builds these types from Envoy's messages. The names follow Envoy's fields, so Envoy's API reference
+//! explains each. Everything is shared through `Arc`: a new [`Snapshot`] shares unchanged resources with the previous
+//! one.
 
 mod access_log;
 mod cluster;
@@ -72,10 +72,10 @@ pub use snapshot::{Snapshot, Update};
 pub use telemetry::{Collector, MetricChange, MetricOverride, SpanTag, TagSource, Tracing};
 pub use tls::{DownstreamTls, SecretSource, UpstreamTls, ValidationContext};
 
-/// Why a configuration is refused; the text becomes the NACK's detail.
+/// The reason why a configuration is rejected. The message becomes the error detail of the xDS NACK.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
-    /// Two virtual hosts of one route configuration name the same domain.
+    /// Two virtual hosts of one route configuration list the same domain.
     #[error(
         "route configuration {configuration}: only unique values for domains are permitted; \
          duplicate entry of domain {domain} in virtual hosts {first} and {second}"
@@ -83,27 +83,27 @@ pub enum ConfigError {
     DuplicateDomain {
         /// The route configuration's name.
         configuration: String,
-        /// The domain named twice.
+        /// The duplicate domain.
         domain: String,
-        /// The virtual host that names it first.
+        /// The first virtual host that lists the domain.
         first: String,
-        /// The virtual host that names it again.
+        /// The second virtual host that lists the domain.
         second: String,
     },
     /// A regular expression does not parse.
     #[error("invalid regular expression {pattern:?}: {reason}")]
     Regex {
-        /// The expression.
+        /// The pattern.
         pattern: String,
-        /// What is wrong with it.
+        /// The reason why the pattern is invalid.
         reason: String,
     },
-    /// A weighted cluster's weights sum to zero or past 2^32−1.
+    /// The weights of a route's clusters sum to zero or to more than 2^32−1.
     #[error("route {route}: sum of cluster weights {sum}: must be from 1 to 4294967295")]
     Weights {
         /// The route's name.
         route: String,
-        /// What the weights sum to.
+        /// The sum of the weights.
         sum: u64,
     },
     /// A header format string does not parse.
@@ -113,7 +113,7 @@ pub enum ConfigError {
         header: String,
         /// The format string.
         format: String,
-        /// What is wrong with it.
+        /// The reason why the format string is invalid.
         reason: String,
     },
     /// A field's value is outside its range.
@@ -123,7 +123,7 @@ pub enum ConfigError {
         object: String,
         /// The field's path in Envoy's message.
         field: &'static str,
-        /// What is wrong and what would be right.
+        /// The reason why the value is invalid, and the values that are allowed.
         reason: String,
     },
 }

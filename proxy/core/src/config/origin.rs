@@ -1,28 +1,27 @@
-//! Which object caused a piece of configuration, so that refusals can name it.
+//! Identifies the API resource from which a piece of configuration was generated, so that error responses can name it.
 
 use std::fmt;
 use std::sync::Arc;
 
-/// The object behind a route, cluster or virtual host, from the metadata
-/// `filter_metadata["istio"].fields["config"]`:
-/// `/apis/networking.istio.io/v1/namespaces/NS/virtual-service/NAME`.
+/// The API resource behind a route, cluster or virtual host, from the metadata
+/// `filter_metadata["istio"].fields["config"]`: `/apis/networking.istio.io/v1/namespaces/NS/virtual-service/NAME`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Origin(Arc<str>);
 
 impl Origin {
-    /// The origin of a metadata path.
+    /// Creates an origin from the path in the metadata.
     #[must_use]
     pub fn new(path: &str) -> Origin {
         Origin(Arc::from(path))
     }
 
-    /// The path as it was in the metadata.
+    /// Returns the path as it appears in the metadata.
     #[must_use]
     pub fn path(&self) -> &str {
         &self.0
     }
 
-    /// The object's kind in the path's spelling (`virtual-service`), namespace and name.
+    /// Returns the resource's kind as spelled in the path (such as `virtual-service`), its namespace and its name.
     #[must_use]
     pub fn parts(&self) -> Option<(&str, &str, &str)> {
         let (_, rest) = self.0.split_once("/namespaces/")?;

@@ -10,48 +10,48 @@ use super::matcher::{Fraction, HeaderMatcher, Regex};
 /// The routing priority: which circuit breaker thresholds apply.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Priority {
-    /// The usual one.
+    /// The default priority.
     #[default]
     Default,
-    /// The high one.
+    /// The high priority.
     High,
 }
 
-/// Conditions of a retry, a bit each: see [`RetryOn::parse_any`] for the names.
+/// A bit set of retry conditions. See [`RetryOn::parse_any`] for their names.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RetryOn(pub u32);
 
 /// Envoy's retry policy.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RetryPolicy {
-    /// What is retried.
+    /// The conditions that trigger a retry.
     pub retry_on: RetryOn,
-    /// How often at most; Envoy's default is 1.
+    /// Maximum number of retries. Envoy's default is 1.
     pub num_retries: u32,
-    /// The time one try may take; none is the route's timeout, zero too.
+    /// Timeout of one attempt. With `None` or zero, only the route timeout applies.
     pub per_try_timeout: Option<Duration>,
-    /// The time one try may be silent.
+    /// Idle timeout of one attempt.
     pub per_try_idle_timeout: Option<Duration>,
-    /// Statuses retried with `retriable-status-codes`.
+    /// Statuses that the `retriable-status-codes` condition retries.
     pub retriable_status_codes: Vec<u16>,
-    /// Response headers retried with `retriable-headers`; one must match.
+    /// Response headers that the `retriable-headers` condition retries. One match is sufficient.
     pub retriable_headers: Vec<HeaderMatcher>,
-    /// Request headers of which one must match for any retry; empty allows all.
+    /// Request headers of which one must match for a request to be retried. An empty list allows all requests.
     pub retriable_request_headers: Vec<HeaderMatcher>,
-    /// The first back-off's bound; Envoy's default is 25 ms.
+    /// Upper bound of the first backoff. Envoy's default is 25 ms.
     pub base_interval: Duration,
-    /// The largest back-off; Envoy's default is ten times the base.
+    /// Maximum backoff. Envoy's default is ten times `base_interval`.
     pub max_interval: Duration,
-    /// Back-off that the response asks for.
+    /// Backoff based on response headers such as `retry-after`.
     pub rate_limited_back_off: Option<RateLimitedBackOff>,
-    /// Whether hosts already tried are avoided (`envoy.retry_host_predicates.previous_hosts`).
+    /// Whether retries avoid previously attempted hosts (`envoy.retry_host_predicates.previous_hosts`).
     pub avoid_previous_hosts: bool,
     /// Whether canary hosts are avoided (`envoy.retry_host_predicates.omit_canary_hosts`).
     pub omit_canary_hosts: bool,
-    /// How often another host is drawn when the predicate refuses; Envoy's default is 1.
+    /// Maximum number of times that host selection is repeated when a predicate rejects the host. Envoy's default is 1.
     pub host_selection_max_attempts: u32,
-    /// `envoy.retry_priorities.previous_priorities`: priorities already tried are avoided, taking
-    /// account of failures this often.
+    /// If set, retries avoid previously attempted priorities, and that set is updated after every this many attempts
+    /// (`envoy.retry_priorities.previous_priorities`).
     pub previous_priorities_update_frequency: Option<u32>,
 }
 
@@ -76,156 +76,156 @@ impl Default for RetryPolicy {
     }
 }
 
-/// Back-off that the response asks for.
+/// Retry backoff based on response headers such as `retry-after`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RateLimitedBackOff {
-    /// Response headers that say when, in order.
+    /// Response headers that specify when to retry, in order of preference.
     pub reset_headers: Vec<ResetHeader>,
-    /// Longer ones are ignored; Envoy's default is 300 s.
+    /// Maximum backoff. A header that specifies a longer one is ignored. Envoy's default is 300 s.
     pub max_interval: Duration,
 }
 
-/// A response header that says when to retry.
+/// A response header that specifies when to retry.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ResetHeader {
-    /// The header.
+    /// The header name.
     pub name: HeaderName,
-    /// How it says so.
+    /// The format of the header value.
     pub format: ResetHeaderFormat,
 }
 
-/// How a header says when to retry.
+/// The format in which a header specifies when to retry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ResetHeaderFormat {
-    /// Seconds from now.
+    /// A delay in seconds.
     Seconds,
-    /// Seconds since 1970.
+    /// A Unix timestamp in seconds.
     UnixTimestamp,
 }
 
 /// One element of a route's hash policy.
 #[derive(Clone, Debug, PartialEq)]
 pub struct HashPolicy {
-    /// What is hashed.
+    /// The request attribute to hash.
     pub source: HashSource,
-    /// Whether later elements are skipped once there is a hash.
+    /// Whether the remaining policies are skipped once a hash has been computed.
     pub terminal: bool,
 }
 
-/// What a hash policy hashes.
+/// The request attribute that a hash policy hashes.
 #[derive(Clone, Debug, PartialEq)]
 pub enum HashSource {
     /// A request header's values, optionally rewritten.
     Header {
-        /// The header's name in lower case.
+        /// The lowercase header name.
         name: Arc<str>,
-        /// Applied to each value.
+        /// A rewrite to apply to each value before hashing.
         rewrite: Option<RegexRewrite>,
     },
-    /// A cookie; made where it is absent and `ttl` is set.
+    /// A cookie's value. If the cookie is absent and `ttl` is set, the proxy generates it.
     Cookie {
         /// The cookie's name.
         name: Arc<str>,
-        /// How long a made one lives; zero is a session cookie.
+        /// Lifetime of a generated cookie. Zero makes it a session cookie.
         ttl: Option<Duration>,
-        /// Its path.
+        /// The `Path` attribute of a generated cookie.
         path: Arc<str>,
     },
     /// The client's IP address.
     SourceIp,
     /// A query parameter's first value.
     QueryParameter(Arc<str>),
-    /// A filter state object; never present here, so it adds nothing.
+    /// A filter state object. This proxy has no filter state, so the policy never yields a hash.
     FilterState(Arc<str>),
 }
 
-/// A pattern and what replaces it (`\1` is a group).
+/// A regular expression and its substitution, in which `\1` refers to a group.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RegexRewrite {
-    /// What is replaced.
+    /// The pattern to replace.
     pub pattern: Regex,
-    /// By what.
+    /// The replacement string.
     pub substitution: Arc<str>,
 }
 
 /// How the path is rewritten.
 #[derive(Clone, Debug, PartialEq)]
 pub enum PathRewrite {
-    /// The matched prefix or path becomes this.
+    /// Replaces the matched prefix or exact path.
     Prefix(Arc<str>),
-    /// By an expression over the path without query.
+    /// Applies a regular expression rewrite to the path without its query string.
     Regex(RegexRewrite),
-    /// The whole path, keeping the query.
+    /// Replaces the entire path and keeps the query string.
     Full(Arc<str>),
 }
 
-/// How the authority is rewritten.
+/// How the `:authority` header is rewritten.
 #[derive(Clone, Debug, PartialEq)]
 pub enum HostRewrite {
-    /// To this.
+    /// Uses a fixed value.
     Literal(Arc<str>),
-    /// To the chosen host's name (DNS clusters and endpoints with a hostname).
+    /// Uses the hostname of the selected host, for DNS clusters and endpoints with a hostname.
     Auto,
-    /// To a request header's value.
+    /// Uses the value of a request header.
     Header(HeaderName),
-    /// By an expression over the path without query.
+    /// Uses the result of a regular expression rewrite of the path without its query string.
     PathRegex(RegexRewrite),
 }
 
-/// A mirror of a route.
+/// A request mirroring policy of a route.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Mirror {
-    /// Where to; or, where empty, by `cluster_header`.
+    /// The cluster that receives the mirrored requests. If it is empty, `cluster_header` is used.
     pub cluster: Arc<str>,
     /// The request header that names the cluster.
     pub cluster_header: Option<HeaderName>,
-    /// Which share.
+    /// Fraction of requests to mirror.
     pub share: Fraction,
-    /// Whether the authority keeps its name instead of getting `-shadow`.
+    /// Whether to omit the `-shadow` suffix that is otherwise appended to `:authority`.
     pub disable_shadow_host_suffix: bool,
 }
 
-/// A redirect.
+/// A redirect action.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Redirect {
-    /// 301, 302, 303, 307 or 308.
+    /// The response status: 301, 302, 303, 307 or 308.
     pub status: StatusCode,
-    /// The scheme becomes https.
+    /// Whether the scheme is changed to `https`.
     pub https: bool,
-    /// The scheme becomes this.
+    /// Replacement scheme.
     pub scheme: Option<Arc<str>>,
-    /// The host becomes this.
+    /// Replacement host.
     pub host: Option<Arc<str>>,
-    /// The port becomes this.
+    /// Replacement port.
     pub port: Option<u16>,
-    /// The path becomes this, with its own query if it has one.
+    /// Replacement path, which may include its own query string.
     pub path: Option<Arc<str>>,
-    /// The matched prefix becomes this.
+    /// Replacement for the matched prefix.
     pub prefix: Option<Arc<str>>,
-    /// The path is rewritten so.
+    /// Regular expression rewrite of the path.
     pub regex: Option<RegexRewrite>,
-    /// Whether the query goes.
+    /// Whether the query string is removed.
     pub strip_query: bool,
 }
 
 /// A direct response.
 #[derive(Clone, Debug, PartialEq)]
 pub struct DirectResponse {
-    /// The status.
+    /// The response status.
     pub status: StatusCode,
-    /// The body; a format string where `format` is set.
+    /// The response body.
     pub body: Arc<[u8]>,
-    /// `content-type` of the body; none is `text/plain`.
+    /// `content-type` of the body. `None` is `text/plain`.
     pub content_type: Option<Arc<str>>,
 }
 
 /// Envoy's `max_stream_duration` of a route.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MaxStreamDuration {
-    /// The longest a stream may last; zero is unlimited, none is the connection manager's.
+    /// Maximum duration of a stream. Zero is unlimited, and `None` uses the connection manager's setting.
     pub max_stream_duration: Option<Duration>,
-    /// Whether `grpc-timeout` counts, and its largest value (zero is unlimited).
+    /// If set, the `grpc-timeout` header is honored up to this value. Zero is unlimited.
     pub grpc_timeout_header_max: Option<Duration>,
-    /// Taken from what `grpc-timeout` says.
+    /// Offset to subtract from the `grpc-timeout` value.
     pub grpc_timeout_header_offset: Option<Duration>,
 }

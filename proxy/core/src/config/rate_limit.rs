@@ -10,47 +10,47 @@ use crate::ratelimit::LimitState;
 /// A token bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TokenBucket {
-    /// The most it holds, and what it starts with.
+    /// The capacity of the bucket, which starts full.
     pub max_tokens: u32,
-    /// Tokens added an interval.
+    /// Number of tokens added per fill interval.
     pub tokens_per_fill: u32,
-    /// The interval.
+    /// Interval between refills.
     pub fill_interval: Duration,
 }
 
 /// Envoy's local rate limit filter.
 #[derive(Clone, Debug, PartialEq)]
 pub struct LocalRateLimit {
-    /// The name that tells buckets apart.
+    /// The prefix of statistic names, which also distinguishes buckets.
     pub stat_prefix: Arc<str>,
-    /// The bucket; none limits nothing.
+    /// The default token bucket. `None` imposes no limit.
     pub bucket: Option<TokenBucket>,
-    /// The share of requests it looks at.
+    /// Fraction of requests that the filter checks.
     pub enabled: Fraction,
-    /// The share of those it refuses when the bucket is empty.
+    /// Fraction of over-limit requests that are rejected.
     pub enforced: Fraction,
-    /// The status of a refusal; Envoy's default is 429.
+    /// Response status for rejected requests. Envoy's default is 429.
     pub status: u16,
-    /// gRPC status RESOURCE_EXHAUSTED instead of UNAVAILABLE for refused gRPC requests.
+    /// Whether rejected gRPC requests get the status RESOURCE_EXHAUSTED instead of UNAVAILABLE.
     pub rate_limited_as_resource_exhausted: bool,
-    /// Added to refusals.
+    /// Headers to add to the responses to rejected requests.
     pub response_headers_to_add: Vec<HeaderAddition>,
-    /// Added to requests that are refused but not enforced.
+    /// Headers to add to over-limit requests that are forwarded because the limit is not enforced.
     pub request_headers_to_add: Vec<HeaderAddition>,
-    /// Buckets for matching descriptors.
+    /// Token buckets for requests with matching descriptors.
     pub descriptors: Vec<Descriptor>,
-    /// Which stage's rate limit actions make descriptors.
+    /// The stage whose rate limit actions generate descriptors.
     pub stage: u32,
-    /// Whether the bucket is one a connection instead of one a proxy.
+    /// Whether each downstream connection has its own bucket, instead of one bucket per proxy.
     pub per_connection: bool,
-    /// Whether the default bucket is consumed too where a descriptor's bucket was; Envoy's
-    /// default is true.
+    /// Whether a request that matches a descriptor also consumes a token from the default bucket. Envoy's default is
+    /// true.
     pub always_consume_default_bucket: bool,
     /// Whether to send `x-ratelimit-*` headers (draft version 03).
     pub ratelimit_headers: bool,
     /// Rate limit actions of the filter itself, instead of the route's.
     pub rate_limits: Vec<RateLimit>,
-    /// The buckets' levels: begin with the default.
+    /// Runtime state of the buckets. Initialize it with the default value.
     pub state: LimitState,
 }
 
@@ -59,7 +59,7 @@ pub struct LocalRateLimit {
 pub struct Descriptor {
     /// The entries; an empty value matches every value of its key.
     pub entries: Vec<DescriptorEntry>,
-    /// The bucket.
+    /// The token bucket for matching requests.
     pub bucket: TokenBucket,
 }
 
@@ -77,34 +77,34 @@ pub struct DescriptorEntry {
 pub struct RateLimitFilter {
     /// The domain sent to the service.
     pub domain: Arc<str>,
-    /// The stage whose actions it uses.
+    /// The stage whose rate limit actions the filter uses.
     pub stage: u32,
-    /// The cluster of the service.
+    /// The cluster of the rate limit service.
     pub cluster: Arc<str>,
-    /// How long to wait for the service; Envoy's default is 20 ms.
+    /// Timeout for calls to the service. Envoy's default is 20 ms.
     pub timeout: Duration,
-    /// Whether a request is refused (500) when the service does not answer.
+    /// Whether requests are rejected with 500 when the service fails to respond.
     pub failure_mode_deny: bool,
-    /// The status of a refusal; Envoy's default is 429.
+    /// Response status for rejected requests. Envoy's default is 429.
     pub status: u16,
-    /// gRPC status RESOURCE_EXHAUSTED instead of UNAVAILABLE for refused gRPC requests.
+    /// Whether rejected gRPC requests get the status RESOURCE_EXHAUSTED instead of UNAVAILABLE.
     pub rate_limited_as_resource_exhausted: bool,
     /// Whether to send `x-ratelimit-*` headers (draft version 03).
     pub ratelimit_headers: bool,
-    /// Whether refusals carry no `x-envoy-ratelimited`.
+    /// Whether the `x-envoy-ratelimited` header is omitted from rejections.
     pub disable_x_envoy_ratelimited_header: bool,
 }
 
-/// One of a route's or virtual host's `rate_limits`: actions that make one descriptor.
+/// An entry in the `rate_limits` of a route or virtual host: actions that generate one descriptor.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RateLimit {
-    /// The stage.
+    /// The stage, which must equal the stage of the filter.
     pub stage: u32,
-    /// Each adds one entry; if one adds none (and does not say to skip), there is no descriptor.
+    /// Each action adds one entry. If an action yields no entry and cannot be skipped, no descriptor is generated.
     pub actions: Vec<DescriptorAction>,
 }
 
-/// What adds one entry to a descriptor.
+/// A rate limit action, which adds one entry to a descriptor.
 #[derive(Clone, Debug, PartialEq)]
 pub enum DescriptorAction {
     /// `source_cluster`: the local service cluster.
@@ -113,27 +113,27 @@ pub enum DescriptorAction {
     DestinationCluster,
     /// A request header's value.
     RequestHeader {
-        /// The header.
+        /// The header name.
         header: Arc<str>,
         /// The entry's key.
         key: Arc<str>,
-        /// Whether an absent header adds no entry but keeps the descriptor.
+        /// Whether an absent header only omits this entry instead of the whole descriptor.
         skip_if_absent: bool,
     },
     /// `remote_address`: the client's address.
     RemoteAddress,
     /// `masked_remote_address`: the client's network.
     MaskedRemoteAddress {
-        /// Bits of an IPv4 address that count.
+        /// Prefix length for IPv4 addresses.
         v4_bits: u8,
-        /// Bits of an IPv6 address that count.
+        /// Prefix length for IPv6 addresses.
         v6_bits: u8,
     },
     /// A fixed value.
     GenericKey {
         /// The entry's key; Envoy's default is `generic_key`.
         key: Arc<str>,
-        /// Its value.
+        /// The entry's value.
         value: Arc<str>,
     },
     /// A fixed value for requests with (or without) certain headers.
@@ -142,11 +142,11 @@ pub enum DescriptorAction {
     QueryParameterValueMatch {
         /// The entry's key; Envoy's default is `query_match`.
         key: Arc<str>,
-        /// Its value.
+        /// The entry's value.
         value: Arc<str>,
-        /// Whether all must match (true) or not all may (false).
+        /// Whether the entry is added when all parameters match (true) or when they do not (false).
         expect_match: bool,
-        /// The parameters.
+        /// The query parameter matchers.
         parameters: Vec<QueryMatcher>,
     },
 }
@@ -156,10 +156,10 @@ pub enum DescriptorAction {
 pub struct HeaderValueMatch {
     /// The entry's key; Envoy's default is `header_match`.
     pub key: Arc<str>,
-    /// Its value.
+    /// The entry's value.
     pub value: Arc<str>,
-    /// Whether all must match (true) or not all may (false).
+    /// Whether the entry is added when all headers match (true) or when they do not (false).
     pub expect_match: bool,
-    /// The headers.
+    /// The header matchers.
     pub headers: Vec<HeaderMatcher>,
 }

@@ -1,4 +1,4 @@
-//! Who may do what.
+//! RBAC configuration: policies, permissions and principals.
 
 use std::sync::Arc;
 
@@ -8,29 +8,29 @@ use super::matcher::{HeaderMatcher, Regex, StringMatcher};
 use crate::metadata::MetadataMatcher;
 use crate::rbac::Index;
 
-/// What becomes of whoever a policy is for.
+/// The action for requests that match a policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AccessAction {
-    /// He may, and nobody else.
+    /// Allows matching requests and denies all others.
     Allow,
-    /// He may not; everybody else may.
+    /// Denies matching requests and allows all others.
     Deny,
-    /// He may, as everybody.
+    /// Allows all requests and marks the matching ones for audit logging.
     Log,
 }
 
-/// Envoy's RBAC: policies with one action.
+/// Envoy's RBAC rules: a set of policies with one action.
 #[derive(Clone, Debug, PartialEq)]
 pub struct AccessRules {
-    /// What they have in common.
+    /// The action that applies to all policies.
     pub action: AccessAction,
-    /// In the order of their names, in which they are looked at.
+    /// The policies, sorted by name, which is their evaluation order.
     pub(crate) policies: Vec<AccessPolicy>,
     pub(crate) index: Index,
 }
 
 impl AccessRules {
-    /// Of policies in any order.
+    /// Creates rules from policies in any order.
     #[must_use]
     pub fn new(action: AccessAction, mut policies: Vec<AccessPolicy>) -> AccessRules {
         policies.sort_by(|one, other| one.name.cmp(&other.name));
@@ -41,73 +41,73 @@ impl AccessRules {
         }
     }
 
-    /// In the order of their names.
+    /// Returns the policies, sorted by name.
     #[must_use]
     pub fn policies(&self) -> &[AccessPolicy] {
         &self.policies
     }
 }
 
-/// Rules that refuse nobody: what they would do is counted and noted (Envoy's shadow rules).
+/// Envoy's RBAC shadow rules, whose result is counted and written to dynamic metadata but not enforced.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ShadowRules {
-    /// Begins its names in statistics and metadata.
+    /// Prefix for the statistic names and metadata keys.
     pub prefix: Arc<str>,
-    /// What is tried.
+    /// The rules to evaluate.
     pub rules: AccessRules,
 }
 
-/// What a connection has to pass before it is served.
+/// A network filter that authorizes a connection before it is proxied.
 #[derive(Clone, Debug, PartialEq)]
 pub enum NetworkAuthzFilter {
-    /// Policies.
+    /// Enforced RBAC rules.
     Rules(Arc<AccessRules>),
-    /// Policies on trial.
+    /// RBAC shadow rules.
     Shadow(Arc<ShadowRules>),
-    /// A service that is asked.
+    /// An external authorization service (`ext_authz`).
     Authorizer(Arc<Authorizer>),
 }
 
-/// One of them: for any of its principals who asks for any of its permissions.
+/// An RBAC policy. It matches if any of its principals and any of its permissions match.
 #[derive(Clone, Debug, PartialEq)]
 pub struct AccessPolicy {
-    /// Its name.
+    /// The policy name.
     pub name: Arc<str>,
-    /// What is asked for.
+    /// Conditions on the requested operation.
     pub permissions: Vec<AccessMatch>,
-    /// Who asks.
+    /// Conditions on the client.
     pub principals: Vec<AccessMatch>,
 }
 
-/// What must be so of a request or a connection.
+/// A condition on a request or connection.
 #[derive(Clone, Debug, PartialEq)]
 pub enum AccessMatch {
-    /// Nothing.
+    /// Always matches.
     Any,
-    /// All of these.
+    /// Matches if all conditions match.
     All(Vec<AccessMatch>),
-    /// One of these.
+    /// Matches if any condition matches.
     OneOf(Vec<AccessMatch>),
-    /// Not this.
+    /// Matches if the condition does not match.
     Not(Box<AccessMatch>),
-    /// A header.
+    /// Matches a request header.
     Header(HeaderMatcher),
-    /// The path without its query.
+    /// Matches the path without its query string.
     Path(StringMatcher),
-    /// The same, by a template.
+    /// Matches the path without its query string against a URI template.
     PathTemplate(Regex),
-    /// Where the connection was meant to go: its address,
+    /// Matches the original destination IP address.
     DestinationAddress(Cidr),
-    /// and its port, from the first to the one before the last.
+    /// Matches an original destination port in the half-open range `[start, end)`.
     DestinationPorts(u32, u32),
-    /// The name that the client asked for by TLS.
+    /// Matches the TLS SNI.
     ServerName(StringMatcher),
-    /// Somebody who speaks TLS, and who he is by his certificate.
+    /// Matches a principal name in the client certificate, or any TLS connection if there is no matcher.
     Authenticated(Option<StringMatcher>),
-    /// The directly connected peer's address.
+    /// Matches the IP address of the directly connected peer.
     PeerAddress(Cidr),
-    /// The client's address, by `x-forwarded-for` where that is trusted.
+    /// Matches the IP address of the original client, taken from `x-forwarded-for` if that header is trusted.
     ClientAddress(Cidr),
-    /// What an earlier filter found out, such as a token's claim.
+    /// Matches dynamic metadata from an earlier filter, such as a JWT claim.
     Metadata(MetadataMatcher),
 }

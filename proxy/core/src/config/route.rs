@@ -19,24 +19,24 @@ use super::{ConfigError, CorsPolicy};
 use crate::metadata::MetadataMatcher;
 use crate::route::Domains;
 
-/// What a route configuration is made of; [`RouteConfiguration::new`] checks and indexes it.
+/// The fields of a route configuration, which [`RouteConfiguration::new`] validates and indexes.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct RouteParts {
-    /// Its name.
+    /// The name of the route configuration.
     pub name: Arc<str>,
     /// Virtual hosts.
     pub virtual_hosts: Vec<VirtualHost>,
-    /// Header changes of this level.
+    /// Header changes that apply to all virtual hosts.
     pub headers: HeaderChanges,
-    /// Whether the most specific level's header changes come last and so win.
+    /// Whether the header changes of the most specific level are applied last, so that they take precedence.
     pub most_specific_header_mutations_wins: bool,
     /// Whether a port in the request's authority is ignored when a virtual host is chosen.
     pub ignore_port_in_host_matching: bool,
-    /// Headers removed from requests that come from outside.
+    /// Headers to remove from requests of external clients.
     pub internal_only_headers: Vec<HeaderName>,
-    /// Filter settings of this level.
+    /// Filter overrides that apply to all virtual hosts.
     pub filters: FilterOverrides,
-    /// Mirrors of this level.
+    /// Request mirroring policies that apply to all virtual hosts.
     pub mirrors: Vec<Mirror>,
 }
 
@@ -48,16 +48,16 @@ pub struct RouteConfiguration {
 }
 
 impl RouteConfiguration {
-    /// Checks and indexes a route configuration.
+    /// Validates and indexes a route configuration.
     ///
     /// # Errors
-    /// [`ConfigError`] where two virtual hosts share a domain or weights do not add up.
+    /// [`ConfigError`] if two virtual hosts share a domain or the sum of a route's cluster weights is invalid.
     pub fn new(parts: RouteParts) -> Result<RouteConfiguration, ConfigError> {
         let domains = Domains::new(&parts)?;
         Ok(RouteConfiguration { parts, domains })
     }
 
-    /// The index over domains.
+    /// Returns the index of virtual hosts by domain.
     #[must_use]
     pub fn domains(&self) -> &Domains {
         &self.domains
@@ -75,91 +75,90 @@ impl std::ops::Deref for RouteConfiguration {
 /// Which requests must use TLS.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum TlsRequirement {
-    /// None.
+    /// TLS is not required.
     #[default]
     None,
-    /// Those from outside; others are redirected to https.
+    /// External requests must use TLS. Plaintext ones are redirected to HTTPS.
     ExternalOnly,
-    /// All.
+    /// All requests must use TLS.
     All,
 }
 
 /// A virtual host.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct VirtualHost {
-    /// Its name.
+    /// The name of the virtual host.
     pub name: Arc<str>,
     /// Domains: exact, `*.suffix`, `prefix.*` or `*`.
     pub domains: Vec<Arc<str>>,
-    /// Routes; the first that matches is taken.
+    /// The routes. The first match is used.
     pub routes: Vec<Arc<Route>>,
-    /// Whether plain requests are redirected.
+    /// Which plaintext requests are redirected to HTTPS.
     pub require_tls: TlsRequirement,
-    /// Header changes of this level.
+    /// Header changes that apply to all routes of this virtual host.
     pub headers: HeaderChanges,
-    /// Filter settings of this level.
+    /// Filter overrides that apply to all routes of this virtual host.
     pub filters: FilterOverrides,
-    /// CORS in the virtual host itself (Envoy's old place).
+    /// The CORS policy from Envoy's deprecated `cors` field of the virtual host.
     pub cors: Option<Arc<CorsPolicy>>,
     /// Rate limit actions.
     pub rate_limits: Vec<RateLimit>,
     /// Whether upstream requests carry `x-envoy-attempt-count`.
     pub include_request_attempt_count: bool,
-    /// Whether responses carry it.
+    /// Whether responses carry `x-envoy-attempt-count`.
     pub include_attempt_count_in_response: bool,
-    /// The retry policy of routes that have none.
+    /// The default retry policy, for routes that have none.
     pub retry_policy: Option<Arc<RetryPolicy>>,
-    /// Mirrors of routes that have none.
+    /// The default request mirroring policies, for routes that have none.
     pub mirrors: Vec<Mirror>,
-    /// The most request bytes kept for retries and mirrors; none is the listener's buffer limit.
+    /// Maximum request body bytes buffered for retries and mirrors. `None` uses the listener's buffer limit.
     pub request_body_buffer_limit: Option<u64>,
-    /// The object that caused it.
+    /// The resource from which the virtual host was generated.
     pub origin: Option<Origin>,
 }
 
 /// A route.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Route {
-    /// Its name.
+    /// The route name.
     pub name: Arc<str>,
-    /// Which requests.
+    /// The criteria that select this route.
     pub matches: RouteMatch,
-    /// What their spans are called.
+    /// The operation name for the spans of matching requests.
     pub operation: Option<Arc<str>>,
-    /// What to do with them.
+    /// The action for matching requests.
     pub action: RouteAction,
-    /// Header changes of this level.
+    /// Header changes of this route.
     pub headers: HeaderChanges,
-    /// Filter settings of this level.
+    /// Filter overrides of this route.
     pub filters: FilterOverrides,
-    /// The most request bytes kept for retries and mirrors.
+    /// Maximum request body bytes buffered for retries and mirrors.
     pub request_body_buffer_limit: Option<u64>,
-    /// The object that caused it.
+    /// The resource from which the route was generated.
     pub origin: Option<Origin>,
 }
 
-/// Which requests a route takes: all of these must match.
+/// The match criteria of a route, all of which must be met.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RouteMatch {
-    /// The path.
+    /// The path pattern.
     pub path: PathMatch,
-    /// Whether letters of prefix, exact and separated prefix count by case; Envoy's default is
-    /// true.
+    /// Whether prefix, exact and separated prefix matches are case-sensitive. Envoy's default is true.
     pub case_sensitive: bool,
-    /// A share of requests, drawn once a request.
+    /// Limits the match to a fraction of requests, using one random value per request.
     pub runtime_fraction: Option<Fraction>,
-    /// Headers.
+    /// Header matchers.
     pub headers: Vec<HeaderMatcher>,
-    /// Query parameters.
+    /// Query parameter matchers.
     pub query: Vec<QueryMatcher>,
-    /// Only gRPC requests.
+    /// Whether only gRPC requests match.
     pub grpc: bool,
-    /// What filters found out, such as a token's claims.
+    /// Matchers for dynamic metadata from filters, such as JWT claims.
     pub metadata: Vec<MetadataMatcher>,
 }
 
 impl RouteMatch {
-    /// A match of a path alone.
+    /// Creates criteria that match only on the path.
     #[must_use]
     pub fn path(path: PathMatch) -> RouteMatch {
         RouteMatch {
@@ -174,60 +173,59 @@ impl RouteMatch {
     }
 }
 
-/// What a route does.
+/// The action of a route.
 #[derive(Clone, Debug, PartialEq)]
 pub enum RouteAction {
-    /// Forwards to a cluster.
+    /// Forwards the request to a cluster.
     Forward(Box<RouteForward>),
-    /// Redirects.
+    /// Responds with a redirect.
     Redirect(Box<Redirect>),
-    /// Answers itself.
+    /// Responds directly, without contacting an upstream.
     Direct(DirectResponse),
-    /// Nothing that this proxy does (`non_forwarding_action`): 503.
+    /// Envoy's `non_forwarding_action`, which this proxy does not support. It responds with 503.
     NonForwarding,
 }
 
 /// Envoy's `RouteAction`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RouteForward {
-    /// Where to.
+    /// Selects the upstream cluster.
     pub cluster: ClusterSpecifier,
-    /// The answer where the cluster is unknown: 503 by default, 404 or 500.
+    /// Response status if the cluster does not exist: 503 (the default), 404 or 500.
     pub cluster_not_found_status: u16,
     /// Subset labels that hosts must have, sorted by key.
     pub metadata_match: Vec<(Arc<str>, Arc<str>)>,
     /// How the path is rewritten.
     pub path_rewrite: Option<PathRewrite>,
-    /// How the authority is rewritten.
+    /// How `:authority` is rewritten.
     pub host_rewrite: Option<HostRewrite>,
-    /// Whether a rewritten authority is kept in `x-forwarded-host`.
+    /// Whether the original `:authority` is appended to `x-forwarded-host` when it is rewritten.
     pub append_x_forwarded_host: bool,
-    /// The time until the response is complete, counted from the request's end; Envoy's default
-    /// is 15 s, zero is unlimited.
+    /// Timeout from the end of the request to the end of the response. Envoy's default is 15 s, and zero disables it.
     pub timeout: Option<Duration>,
-    /// The time a stream may be silent; zero is unlimited, none is the connection manager's.
+    /// Idle timeout of the stream. Zero disables it, and `None` uses the connection manager's setting.
     pub idle_timeout: Option<Duration>,
-    /// The longest a stream may last.
+    /// Maximum duration of the stream.
     pub max_stream_duration: Option<MaxStreamDuration>,
-    /// Old spelling of a `grpc-timeout` maximum; none ignores the header.
+    /// Envoy's deprecated upper limit for the `grpc-timeout` header. `None` ignores the header.
     pub max_grpc_timeout: Option<Duration>,
-    /// Taken from what `grpc-timeout` says.
+    /// Offset to subtract from the `grpc-timeout` value.
     pub grpc_timeout_offset: Option<Duration>,
-    /// Retries.
+    /// The retry policy.
     pub retry_policy: Option<Arc<RetryPolicy>>,
-    /// Mirrors.
+    /// Request mirroring policies.
     pub mirrors: Vec<Mirror>,
-    /// Which thresholds apply.
+    /// The routing priority, which selects the circuit breaker thresholds.
     pub priority: Priority,
-    /// What is hashed for ring hash and Maglev.
+    /// The request attributes to hash for ring hash and Maglev load balancing.
     pub hash_policy: Vec<HashPolicy>,
-    /// CORS in the action itself (Envoy's old place).
+    /// The CORS policy from Envoy's deprecated `cors` field of the route action.
     pub cors: Option<Arc<CorsPolicy>>,
     /// Rate limit actions.
     pub rate_limits: Vec<RateLimit>,
-    /// Whether the virtual host's rate limits apply besides the route's own.
+    /// Whether the virtual host's rate limits apply in addition to those of the route.
     pub include_vh_rate_limits: bool,
-    /// Upgrades allowed or refused here, over the connection manager's.
+    /// Protocol upgrade settings that override those of the connection manager.
     pub upgrades: Vec<Upgrade>,
 }
 
@@ -235,7 +233,7 @@ pub struct RouteForward {
 pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(15);
 
 impl RouteForward {
-    /// An action with Envoy's defaults.
+    /// Creates an action with Envoy's defaults.
     #[must_use]
     pub fn new(cluster: ClusterSpecifier) -> RouteForward {
         RouteForward {
@@ -262,41 +260,41 @@ impl RouteForward {
     }
 }
 
-/// Where a route leads.
+/// How a route selects the upstream cluster.
 #[derive(Clone, Debug, PartialEq)]
 pub enum ClusterSpecifier {
-    /// To one cluster.
+    /// A fixed cluster.
     Cluster(Arc<str>),
-    /// To the cluster that a request header names.
+    /// The cluster named by a request header.
     Header(HeaderName),
-    /// To one of several by weight.
+    /// One of several clusters, selected by weight.
     Weighted(WeightedClusters),
 }
 
-/// Clusters by weight: one draw a request, `draw % total`.
+/// Weighted clusters. Each request selects one by `random value % total weight`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct WeightedClusters {
-    /// The clusters.
+    /// The clusters and their weights.
     pub clusters: Vec<WeightedCluster>,
-    /// A request header whose number is the draw.
+    /// A request header whose numeric value is used instead of the random value.
     pub random_value_header: Option<HeaderName>,
 }
 
-/// One of several clusters.
+/// One destination of a weighted route.
 #[derive(Clone, Debug, PartialEq)]
 pub struct WeightedCluster {
-    /// The cluster; where empty, `cluster_header` names it.
+    /// The cluster name. If it is empty, `cluster_header` is used.
     pub name: Arc<str>,
-    /// The request header that names it.
+    /// The request header that names the cluster.
     pub cluster_header: Option<HeaderName>,
-    /// Its weight.
+    /// The weight, relative to the other clusters.
     pub weight: u32,
-    /// Subset labels besides the action's.
+    /// Subset labels in addition to those of the route action.
     pub metadata_match: Vec<(Arc<str>, Arc<str>)>,
-    /// Header changes of this level, before the route's.
+    /// Header changes for this cluster, applied before those of the route.
     pub headers: HeaderChanges,
-    /// Filter settings of this level.
+    /// Filter overrides for this cluster.
     pub filters: FilterOverrides,
-    /// The authority becomes this.
+    /// Replacement for `:authority`.
     pub host_rewrite_literal: Option<Arc<str>>,
 }

@@ -1,4 +1,4 @@
-//! All configuration at one moment.
+//! Immutable snapshots of the proxy's entire configuration.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,8 +7,8 @@ use super::{Cluster, ClusterKind, Endpoints, Listener, RouteConfiguration};
 
 type Table<T> = Arc<BTreeMap<Arc<str>, Arc<T>>>;
 
-/// All configuration at one moment: immutable, shared, replaced as a whole. A request keeps the
-/// snapshot it began with.
+/// An immutable, shared snapshot of the entire configuration, which is replaced atomically. A request keeps the
+/// snapshot that it started with.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Snapshot {
     /// Listeners by name.
@@ -17,27 +17,27 @@ pub struct Snapshot {
     pub routes: Table<RouteConfiguration>,
     /// Clusters by name.
     pub clusters: Table<Cluster>,
-    /// Endpoints by the name asked of endpoint discovery.
+    /// Endpoints by EDS resource name.
     pub endpoints: Table<Endpoints>,
-    /// Rises with every change.
+    /// Incremented by every update.
     pub generation: u64,
 }
 
-/// What changes from one snapshot to the next, all at once. A name with none goes away.
+/// An atomic set of changes to a snapshot. A value of `None` removes the named resource.
 #[derive(Clone, Debug, Default)]
 pub struct Update {
-    /// Listeners.
+    /// Changed or removed listeners.
     pub listeners: Vec<(Arc<str>, Option<Arc<Listener>>)>,
-    /// Route configurations.
+    /// Changed or removed route configurations.
     pub routes: Vec<(Arc<str>, Option<Arc<RouteConfiguration>>)>,
-    /// Clusters.
+    /// Changed or removed clusters.
     pub clusters: Vec<(Arc<str>, Option<Arc<Cluster>>)>,
-    /// Endpoints.
+    /// Changed or removed endpoint assignments.
     pub endpoints: Vec<(Arc<str>, Option<Arc<Endpoints>>)>,
 }
 
 impl Update {
-    /// Whether nothing changes.
+    /// Returns true if there are no changes.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.listeners.is_empty()
@@ -48,7 +48,7 @@ impl Update {
 }
 
 impl Snapshot {
-    /// The snapshot after `update`; tables that it does not touch are shared with this one.
+    /// Returns a snapshot with `update` applied. Unchanged tables are shared with this snapshot.
     #[must_use]
     pub fn with(&self, update: &Update) -> Snapshot {
         Snapshot {
@@ -60,7 +60,7 @@ impl Snapshot {
         }
     }
 
-    /// With one listener more, or another in its place.
+    /// Returns a snapshot with a listener added or replaced.
     #[must_use]
     pub fn with_listener(&self, listener: Listener) -> Snapshot {
         self.with(&Update {
@@ -69,7 +69,7 @@ impl Snapshot {
         })
     }
 
-    /// With one route configuration more, or another in its place.
+    /// Returns a snapshot with a route configuration added or replaced.
     #[must_use]
     pub fn with_routes(&self, routes: RouteConfiguration) -> Snapshot {
         self.with(&Update {
@@ -78,7 +78,7 @@ impl Snapshot {
         })
     }
 
-    /// With one cluster more, or another in its place.
+    /// Returns a snapshot with a cluster added or replaced.
     #[must_use]
     pub fn with_cluster(&self, cluster: Cluster) -> Snapshot {
         self.with(&Update {
@@ -87,7 +87,7 @@ impl Snapshot {
         })
     }
 
-    /// With one cluster's endpoints, or others in their place.
+    /// Returns a snapshot with a cluster's endpoints added or replaced.
     #[must_use]
     pub fn with_endpoints(&self, endpoints: Endpoints) -> Snapshot {
         self.with(&Update {
@@ -96,8 +96,8 @@ impl Snapshot {
         })
     }
 
-    /// The endpoints that `cluster` uses now: its own, or those that discovery sent. Of a DNS
-    /// cluster, those that the driver resolved and put under the cluster's name.
+    /// Returns the current endpoints of `cluster`: its inline endpoints or those from EDS. For a DNS cluster, returns
+    /// the addresses that the runtime resolved and stored under the cluster's name.
     #[must_use]
     pub fn endpoints_of<'a>(&'a self, cluster: &'a Cluster) -> Option<&'a Arc<Endpoints>> {
         match cluster.kind {

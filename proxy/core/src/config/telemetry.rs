@@ -1,4 +1,4 @@
-//! Traces, and changes to Istio's metrics.
+//! Telemetry configuration: tracing, and overrides of the Istio standard metrics.
 
 use std::sync::Arc;
 
@@ -6,76 +6,76 @@ use super::ext_authz::ExternalService;
 use super::matcher::Fraction;
 use crate::format::Format;
 
-/// Which requests become spans, and where those go.
+/// Tracing settings: which requests are sampled, and where their spans are exported.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Tracing {
-    /// The share of those that nobody has decided about.
+    /// Sampling rate for requests that carry no sampling decision.
     pub sampling: Fraction,
-    /// The share of those that ask for it by `x-client-trace-id`.
+    /// Sampling rate for requests that request tracing through `x-client-trace-id`.
     pub client_sampling: Fraction,
-    /// The share that is left of both.
+    /// Overall sampling rate, applied after the other two.
     pub overall_sampling: Fraction,
-    /// The most that a span tells of a path.
+    /// Maximum length of the request path in a span.
     pub max_path_bytes: usize,
-    /// What a collector is told beside the usual.
+    /// Custom attributes that are exported to a collector in addition to the standard ones.
     pub tags: Vec<SpanTag>,
-    /// None is the store of the cluster's servers.
+    /// The external collector. `None` sends spans to the built-in trace store on the servers.
     pub collector: Option<Arc<Collector>>,
 }
 
-/// Takes spans by OpenTelemetry's protocol.
+/// A collector that receives spans through the OpenTelemetry protocol (OTLP).
 #[derive(Clone, Debug, PartialEq)]
 pub struct Collector {
-    /// Who it is.
+    /// The cluster and call settings of the collector.
     pub callee: ExternalService,
-    /// Where they are posted; none is gRPC.
+    /// The path for OTLP over HTTP. `None` selects gRPC.
     pub http_path: Option<Arc<str>>,
-    /// Whose they are; none is the workload's.
+    /// The service name of the spans. `None` uses that of the workload.
     pub service_name: Option<Arc<str>>,
 }
 
-/// An attribute of spans.
+/// A custom span attribute.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SpanTag {
-    /// Its key.
+    /// The attribute key.
     pub name: Arc<str>,
-    /// Where its value comes from.
+    /// The source of the value.
     pub source: TagSource,
-    /// Its value where that has none.
+    /// The value to use if the source has none.
     pub default: Arc<str>,
 }
 
-/// Where the value of a tag comes from.
+/// The source of a span attribute's value.
 #[derive(Clone, Debug, PartialEq)]
 pub enum TagSource {
-    /// The request.
+    /// A format string that is evaluated for the request.
     Format(Format),
-    /// A variable of the proxy's environment.
+    /// An environment variable of the proxy.
     Environment(Arc<str>),
 }
 
-/// A change to Istio's metrics; `T` is a label's value, or what makes it.
+/// An override of the Istio standard metrics. `T` is a label value or the format string that produces it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MetricOverride<T = Format> {
-    /// The metric without `istio_`; none is all.
+    /// The metric name without the `istio_` prefix. `None` applies to all metrics.
     pub metric: Option<Arc<str>>,
-    /// What becomes of it.
+    /// The change to apply.
     pub change: MetricChange<T>,
 }
 
-/// What becomes of a metric.
+/// A change to a metric.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum MetricChange<T> {
-    /// It is not told.
+    /// Disables the metric.
     Drop,
-    /// It lacks this label.
+    /// Removes this label.
     Remove(Arc<str>),
-    /// It has this label.
+    /// Adds or overwrites this label.
     Set(Arc<str>, T),
 }
 
 impl<T> MetricOverride<T> {
-    /// The same with another value.
+    /// Returns the override with its label value converted by `convert`.
     pub fn map<U>(&self, convert: impl FnOnce(&T) -> U) -> MetricOverride<U> {
         let change = match &self.change {
             MetricChange::Drop => MetricChange::Drop,

@@ -1,69 +1,71 @@
-//! TLS of listeners and clusters. Decisions only carry it; the driver makes sessions of it.
+//! TLS configuration of listeners and clusters. This crate only passes it through; the runtime creates TLS sessions
+//! from it.
 
 use std::sync::Arc;
 
 use super::matcher::StringMatcher;
 
-/// Where a certificate or a set of authorities comes from.
+/// The source of a certificate, private key or CA bundle.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SecretSource {
-    /// In the configuration itself.
+    /// Embedded in the configuration.
     Inline(Arc<[u8]>),
-    /// A file.
+    /// The path of a file.
     File(Arc<str>),
-    /// The secret discovery service, by name (`default`, `ROOTCA`, `kubernetes://NAME`).
+    /// A secret name for the secret discovery service (SDS), such as `default`, `ROOTCA` or `kubernetes://NAME`.
     Sds(Arc<str>),
 }
 
-/// How a peer's certificate is checked.
+/// How a peer certificate is verified.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ValidationContext {
-    /// Authorities; none trusts the system's where `system_roots` says so, else anything.
+    /// The CA bundle. If it is `None`, the system trust roots are used if `system_roots` is set, and otherwise any
+    /// certificate is accepted.
     pub trusted_ca: Option<SecretSource>,
-    /// The system's authorities.
+    /// Whether to trust the system's root CAs.
     pub system_roots: bool,
-    /// Subject alternative names, one of which must match; empty allows any.
+    /// Subject alternative names, one of which must match. An empty list allows any.
     pub subject_alt_names: Vec<StringMatcher>,
-    /// Hex SHA-256 of certificates, one of which must match; empty allows any.
+    /// Hex-encoded SHA-256 certificate hashes, one of which must match. An empty list allows any.
     pub certificate_hashes: Vec<Arc<str>>,
 }
 
-/// TLS towards clients.
+/// TLS settings for downstream connections.
 #[derive(Clone, Debug, PartialEq)]
 pub struct DownstreamTls {
-    /// Certificate chain and key pairs; both from SDS have the same name.
+    /// Pairs of certificate chain and private key. With SDS, both have the same secret name.
     pub certificates: Vec<(SecretSource, SecretSource)>,
-    /// How clients are checked; none does not ask them.
+    /// How client certificates are verified. `None` does not request a client certificate.
     pub validation: Option<ValidationContext>,
-    /// Whether a client without certificate is refused.
+    /// Whether a client without a certificate is rejected.
     pub require_client_certificate: bool,
-    /// Protocols offered, best first.
+    /// ALPN protocols, in order of preference.
     pub alpn: Vec<Arc<str>>,
-    /// 12 or 13; none is the library's.
+    /// Minimum TLS version: 12 for TLS 1.2, or 13 for TLS 1.3. `None` uses the TLS library's default.
     pub min_version: Option<u8>,
-    /// 12 or 13; none is the library's.
+    /// Maximum TLS version: 12 for TLS 1.2, or 13 for TLS 1.3. `None` uses the TLS library's default.
     pub max_version: Option<u8>,
-    /// Cipher suites by OpenSSL's names; empty is the library's.
+    /// Cipher suites by their OpenSSL names. An empty list uses the TLS library's defaults.
     pub cipher_suites: Vec<Arc<str>>,
 }
 
-/// TLS towards a cluster's endpoints.
+/// TLS settings for connections to a cluster's endpoints.
 #[derive(Clone, Debug, PartialEq)]
 pub struct UpstreamTls {
-    /// The name sent (SNI); none sends none.
+    /// The SNI to send, if any.
     pub sni: Option<Arc<str>>,
-    /// Whether the SNI is the request's authority instead.
+    /// Whether the request's `:authority` is used as the SNI instead.
     pub auto_sni: bool,
-    /// Whether the certificate must be for the SNI or authority.
+    /// Whether the server certificate must have a SAN that matches the SNI or `:authority`.
     pub auto_san_validation: bool,
-    /// The client's certificate chain and key.
+    /// The client certificate chain and private key.
     pub certificate: Option<(SecretSource, SecretSource)>,
-    /// How the server is checked; none trusts anything.
+    /// How the server certificate is verified. `None` accepts any certificate.
     pub validation: Option<ValidationContext>,
-    /// Protocols offered, best first.
+    /// ALPN protocols, in order of preference.
     pub alpn: Vec<Arc<str>>,
-    /// 12 or 13; none is the library's.
+    /// Minimum TLS version: 12 for TLS 1.2, or 13 for TLS 1.3. `None` uses the TLS library's default.
     pub min_version: Option<u8>,
-    /// 12 or 13; none is the library's.
+    /// Maximum TLS version: 12 for TLS 1.2, or 13 for TLS 1.3. `None` uses the TLS library's default.
     pub max_version: Option<u8>,
 }

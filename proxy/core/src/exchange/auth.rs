@@ -1,4 +1,4 @@
-//! The filters that say whether a request may pass: tokens, policies, authorizers.
+//! The authentication and authorization filters: JWT, RBAC and external authorization.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +20,7 @@ use crate::jwt::{self, JwtError};
 use crate::rbac::{self, RbacContext, Verdict};
 use crate::rewrite;
 
-/// Of the path that a challenge repeats, as in Envoy.
+/// Maximum length of the path in the `realm` of a `www-authenticate` challenge, as in Envoy.
 const MAX_REALM_PATH_BYTES: usize = 256;
 
 impl Exchange {
@@ -87,7 +87,7 @@ impl Exchange {
         FilterStatus::Continue
     }
 
-    /// RFC 6750, 3.
+    /// Builds the rejection for a JWT error, with a `www-authenticate` challenge (RFC 6750, section 3).
     fn challenge(&self, error: JwtError, path: &str) -> LocalReply {
         let path = &path[..path.floor_char_boundary(MAX_REALM_PATH_BYTES)];
         let (scheme, authority) = (self.head.scheme(), self.head.authority());

@@ -1,4 +1,4 @@
-//! The beginning of an exchange, and the events that follow.
+//! Starts an exchange and dispatches its events.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -17,8 +17,8 @@ use crate::time::Nanos;
 use crate::{rewrite, span, timeouts};
 
 impl Exchange {
-    /// Begins with a request's head. `ended` is whether no body follows. What is to be done is
-    /// appended to `effects`.
+    /// Starts an exchange for a request head. `ended` is true if the request has no body. Appends the actions to
+    /// perform to `effects`.
     pub fn begin(
         connection: &Arc<Connection>,
         head: RequestHead,
@@ -53,7 +53,7 @@ impl Exchange {
             began_unix_nanos: context.unix_nanos,
             matched_route: None,
             needs_tls: false,
-            // Not in a filter yet; the first is entered below.
+            // A placeholder: the first filter is entered below.
             stage: Stage::Filter(0, Wait::Delay(Nanos::ZERO)),
             forwarding: None,
             request_ended: None,
@@ -85,7 +85,7 @@ impl Exchange {
         if exchange.reject_disallowed_upgrade(&hcm, effects) {
             return exchange;
         }
-        // What changes its protocol has no end of its own: nothing is counted from it.
+        // An upgraded request never ends, so the timeouts that start at the end of a request must not start.
         if ended && exchange.upgrade.is_none() {
             exchange.request_ended = Some(context.now);
         }
@@ -93,7 +93,7 @@ impl Exchange {
         exchange
     }
 
-    /// Takes an event; what is to be done is appended to `effects`.
+    /// Handles an event and appends the actions to perform to `effects`.
     pub fn on(&mut self, event: Event<'_>, context: &mut Context<'_>, effects: &mut Vec<Effect>) {
         if self.stage == Stage::Done {
             return;
@@ -119,7 +119,7 @@ impl Exchange {
             Event::Informational => {
                 self.touch(context.now);
                 if let Some(forwarding) = &mut self.forwarding {
-                    // What was begun cannot be begun again.
+                    // The client has received part of the response, so the request cannot be retried.
                     forwarding.retries = None;
                     forwarding.buffers_body = false;
                 }
@@ -147,7 +147,8 @@ impl Exchange {
         }
     }
 
-    /// Refuses what no route could make right.
+    /// Validates the host and normalizes the path before routing. Returns true if the request was rejected or
+    /// redirected.
     fn reject_invalid_request(
         &mut self,
         hcm: &HttpConnectionManager,
@@ -217,7 +218,7 @@ impl Exchange {
         !allowed
     }
 
-    /// The route, and the times that go by it.
+    /// Selects the route and sets the timeouts that depend on it.
     fn select_route(&mut self, configuration: Option<&Arc<RouteConfiguration>>) {
         let lookup = configuration.map(|it| {
             find_with(
@@ -243,7 +244,7 @@ impl Exchange {
             .map(|max_duration| self.began.after(max_duration));
     }
 
-    /// A filter has changed what routes go by.
+    /// Selects the route again after a filter has changed the request or its metadata.
     pub(super) fn reselect_route(&mut self, context: &Context<'_>) {
         let configuration = routes(&self.connection.hcm, context).cloned();
         self.select_route(configuration.as_ref());
@@ -265,7 +266,7 @@ impl Exchange {
         let _ = effects;
     }
 
-    /// The client wants no answer any more.
+    /// Handles a downstream disconnect or stream reset.
     fn downstream_closed(
         &mut self,
         flag: Flags,
@@ -279,7 +280,7 @@ impl Exchange {
         self.finish(context.now);
     }
 
-    /// Ends the attempt under way, if there is one.
+    /// Cancels the attempt that is in flight, if any.
     pub(super) fn cancel(&mut self, effects: &mut Vec<Effect>) {
         if let Some(forwarding) = &mut self.forwarding
             && forwarding.current.take().is_some()
@@ -288,7 +289,7 @@ impl Exchange {
         }
     }
 
-    /// Everything is over: what was held is given back.
+    /// Finishes the exchange and releases its resources.
     pub(super) fn finish(&mut self, now: Nanos) {
         self.stage = Stage::Done;
         self.ended = Some(now);

@@ -1,4 +1,4 @@
-//! What an exchange is told of its surroundings.
+//! The environment of an exchange: its downstream connection and the per-event context.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
@@ -12,7 +12,7 @@ use crate::ratelimit::LimitState;
 use crate::time::Nanos;
 use crate::upstream::LiveConfig;
 
-/// The HTTP of a client's connection.
+/// The HTTP version of a downstream connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Protocol {
     /// HTTP/1.0.
@@ -24,7 +24,7 @@ pub enum Protocol {
 }
 
 impl Protocol {
-    /// Envoy's spelling.
+    /// Returns the version as Envoy prints it in access logs.
     #[must_use]
     pub fn text(self) -> &'static str {
         match self {
@@ -35,58 +35,59 @@ impl Protocol {
     }
 }
 
-/// What a client's certificate says of it.
+/// The identity in a client certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerCertificate {
-    /// The same for the upstream, as an element of `x-forwarded-client-cert`.
+    /// The certificate details as an `x-forwarded-client-cert` element for the upstream.
     pub forwarded: HeaderValue,
-    /// URIs that it is for: an identity in the mesh is one.
+    /// The URI SANs, which include the SPIFFE ID of a mesh workload.
     pub uris: Vec<Box<str>>,
-    /// Names that it is for.
+    /// The DNS SANs.
     pub dns_names: Vec<Box<str>>,
-    /// Whom it names (RFC 2253).
+    /// The subject name in RFC 2253 format.
     pub subject: Box<str>,
 }
 
 impl PeerCertificate {
-    /// Who it is in the mesh.
+    /// Returns the peer's mesh identity: the first URI SAN.
     #[must_use]
     pub fn identity(&self) -> Option<&str> {
         self.uris.first().map(|uri| &**uri)
     }
 }
 
-/// A client's connection: what its requests have in common.
+/// The properties of a downstream connection, shared by all its requests.
 #[derive(Debug)]
 pub struct Connection {
-    /// The connection manager of its filter chain.
+    /// The HTTP connection manager of the selected filter chain.
     pub hcm: Arc<HttpConnectionManager>,
-    /// The directly connected peer.
+    /// The address of the directly connected peer.
     pub remote: SocketAddr,
-    /// The local end; of an intercepted connection the destination it wanted.
+    /// The local address. For an intercepted connection, this is the original destination.
     pub local: SocketAddr,
     /// The destination before interception, for original destination clusters.
     pub original_destination: Option<SocketAddr>,
-    /// Its HTTP.
+    /// The HTTP version.
     pub protocol: Protocol,
-    /// Whether it is over TLS.
+    /// Whether the connection uses TLS.
     pub tls: bool,
-    /// The client's certificate, which was found good; none without one.
+    /// The verified client certificate, if the client presented one.
     pub peer_certificate: Option<Arc<PeerCertificate>>,
-    /// SNI.
+    /// The SNI that the client sent.
     pub server_name: Option<Arc<str>>,
     /// The filter chain's name.
     pub filter_chain: Arc<str>,
-    /// This machine's address, by which clients on it are known to others; none is the local end.
+    /// The address of this host, which replaces a loopback client address in `x-forwarded-for`. `None` uses the local
+    /// address.
     pub node_address: Option<IpAddr>,
-    /// A number of its own.
+    /// A unique connection ID.
     pub id: u64,
-    /// Local rate limits that count by connection.
+    /// State of the local rate limits that apply per connection.
     pub limits: Mutex<Vec<(usize, LimitState)>>,
 }
 
 impl Connection {
-    /// A plain connection.
+    /// Creates a plaintext connection.
     #[must_use]
     pub fn new(
         hcm: Arc<HttpConnectionManager>,
@@ -110,24 +111,24 @@ impl Connection {
         }
     }
 
-    /// This machine's address.
+    /// Returns the address of this host.
     pub(super) fn own_address(&self) -> IpAddr {
         self.node_address.unwrap_or(self.local.ip())
     }
 }
 
-/// What is the case when an event happens.
+/// The context in which an event is handled.
 pub struct Context<'a> {
-    /// The configuration in force now; a retry sees a newer one than the request's beginning.
+    /// The active configuration. A retry may see a newer one than the start of the request did.
     pub live: &'a LiveConfig,
-    /// The time.
+    /// The current monotonic time.
     pub now: Nanos,
-    /// The time of day, nanoseconds since 1970.
+    /// The wall-clock time in nanoseconds since the Unix epoch.
     pub unix_nanos: u64,
-    /// Randomness.
+    /// The random number generator.
     pub rng: &'a mut dyn RngCore,
-    /// The cluster this proxy's workload belongs to (`--service-cluster`), for rate limits.
+    /// The service cluster of this proxy's workload (`--service-cluster`), for rate limit descriptors.
     pub service_cluster: &'a str,
-    /// Faults under way in this proxy.
+    /// The count of active injected faults in this proxy.
     pub faults: &'a Arc<ActiveFaults>,
 }

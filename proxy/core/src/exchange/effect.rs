@@ -1,4 +1,4 @@
-//! What an exchange is told, and what it wants done.
+//! The inputs (events) and outputs (effects) of an exchange.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -19,174 +19,176 @@ use crate::upstream::{ClusterState, Host, Lease};
 /// A response without its body.
 #[derive(Clone, Debug, Default)]
 pub struct ResponseHead {
-    /// The status.
+    /// The response status.
     pub status: StatusCode,
-    /// The headers.
+    /// The response headers.
     pub headers: Headers,
 }
 
-/// What happened.
+/// An event that the runtime reports to an exchange.
 #[derive(Debug)]
 pub enum Event<'a> {
-    /// The request's body, and trailers, have come in full.
+    /// The request body and trailers have been received completely.
     RequestEnd,
-    /// The request's body is larger than what may be kept; it is passed on, and no longer kept.
+    /// The request body exceeds the buffer limit. It is still forwarded, but not buffered any further.
     BodyTooLarge,
-    /// The attempt got a stream on a connection.
+    /// The attempt was assigned a stream on an upstream connection.
     Attached(Lease),
-    /// A limit of the pool refused the attempt.
+    /// A circuit breaker of the connection pool rejected the attempt.
     Overflow,
-    /// The attempt broke: no connection, or a reset. The detail is the transport's own word.
+    /// The attempt failed with a connection failure or a reset. The string is the transport failure reason.
     UpstreamReset(ResetReason, &'a str),
-    /// An informational answer (1xx, not 101) came and is passed on.
+    /// An informational response (1xx other than 101) arrived and is forwarded.
     Informational,
-    /// The answer's head came; where it is passed on it is changed in place.
+    /// The response head arrived. If it is to be forwarded, the exchange modifies it in place.
     Head {
-        /// The head.
+        /// The response head.
         head: &'a mut ResponseHead,
-        /// Whether nothing follows.
+        /// True if the response has no body or trailers.
         end: bool,
     },
-    /// The answer's trailers came; the end follows.
+    /// The response trailers arrived. The end of the response follows.
     Trailers(&'a Headers),
-    /// The answer has come in full and was passed on.
+    /// The response was received completely and forwarded.
     ResponseEnd,
-    /// The client went away.
+    /// The client disconnected.
     DownstreamDisconnect,
     /// The client reset its stream.
     DownstreamReset,
-    /// The rate limit service answered.
+    /// The rate limit service responded.
     RateLimit(RateLimitVerdict),
-    /// The authorizer answered, or did not in time.
+    /// The external authorization service responded or timed out.
     Authorization(Authorization),
-    /// Time passed.
+    /// A deadline of the exchange may have been reached.
     Time,
 }
 
-/// What is to be done.
+/// An action that the runtime must perform for an exchange.
 #[derive(Debug)]
 pub enum Effect {
-    /// Begin an attempt: ask the host's pool, send [`super::Exchange::attempt_head`] and the body.
+    /// Start an attempt: get a stream from the host's connection pool, then send [`super::Exchange::attempt_head`] and
+    /// the body.
     Attempt(Attempt),
-    /// End the attempt under way: give up its place in the pool or reset its stream, and report
-    /// nothing more of it.
+    /// Cancel the attempt in flight: remove it from the pool's queue or reset its stream, and report no further events
+    /// for it.
     Cancel,
-    /// Answer so; the request's rest may be discarded.
+    /// Send this local reply. The rest of the request may be discarded.
     Reply(Reply),
-    /// Pass the answer on: its head, as it is changed now, then body and trailers.
+    /// Forward the upstream response: its modified head, then its body and trailers.
     Forward,
-    /// Break off the answer that is on its way.
+    /// Reset the response that is being sent to the client.
     ResetDownstream,
-    /// Send a copy of the request, body included, and ignore its answer.
+    /// Send a copy of the request, including its body, and discard the response.
     Mirror(MirrorRequest),
-    /// Ask the rate limit service.
+    /// Call the rate limit service.
     CallRateLimit(RateLimitQuery),
-    /// Ask an authorizer, once as much of the body is there as it wants to see; its time runs from then on.
+    /// Call an external authorization service once the required part of the body is buffered. The timeout starts at
+    /// that point.
     CallAuthorizer(Arc<Authorizer>),
-    /// A guard has decided: for statistics and logs.
+    /// Record an authentication or authorization decision in statistics and logs.
     AuthDecision(Verdict),
-    /// Outlier detection ejected a host: for logs.
+    /// Log that outlier detection ejected a host.
     Ejected(EjectionEvent),
 }
 
-/// An attempt to begin.
+/// An upstream attempt to start.
 #[derive(Clone, Debug)]
 pub struct Attempt {
-    /// 1 is the first.
+    /// The attempt number, starting at 1.
     pub number: u32,
-    /// The cluster.
+    /// The upstream cluster.
     pub cluster: Arc<ClusterState>,
-    /// The host.
+    /// The selected host.
     pub host: Arc<Host>,
-    /// Which limits count.
+    /// The routing priority, which selects the circuit breaker thresholds.
     pub priority: Priority,
 }
 
-/// An answer of the proxy's own.
+/// A local reply: a response that the proxy generates itself.
 #[derive(Clone, Debug)]
 pub struct Reply {
-    /// The status.
+    /// The response status.
     pub status: StatusCode,
-    /// The headers, `content-length` included; of gRPC its status too.
+    /// The response headers, including `content-length` and, for gRPC, the gRPC status.
     pub headers: Headers,
-    /// The body; not sent in answer to HEAD.
+    /// The response body, which is not sent for HEAD requests.
     pub body: Cow<'static, [u8]>,
-    /// Why, in flags.
+    /// The response flags.
     pub flags: Flags,
-    /// Why, in Envoy's `%RESPONSE_CODE_DETAILS%`.
+    /// The reason for the reply, as in Envoy's `%RESPONSE_CODE_DETAILS%`.
     pub details: Cow<'static, str>,
-    /// The object that caused it, where one did.
+    /// The API resource whose configuration caused the reply, if any.
     pub origin: Option<Origin>,
 }
 
-/// A copy of a request to send.
+/// A mirrored request to send.
 #[derive(Clone, Debug)]
 pub struct MirrorRequest {
-    /// The cluster.
+    /// The mirror cluster.
     pub cluster: Arc<ClusterState>,
-    /// The host.
+    /// The selected host.
     pub host: Arc<Host>,
-    /// The request.
+    /// The head of the mirrored request.
     pub head: RequestHead,
-    /// How long it may take; none is unlimited.
+    /// Timeout of the mirrored request. `None` is unlimited.
     pub timeout: Option<Duration>,
 }
 
-/// A question to the rate limit service.
+/// A request to the rate limit service.
 #[derive(Clone, Debug)]
 pub struct RateLimitQuery {
-    /// The service and its ways.
+    /// The rate limit service and the filter's settings.
     pub filter: Arc<RateLimitFilter>,
     /// The request's descriptors.
     pub descriptors: Vec<Entries>,
 }
 
-/// What the rate limit service answered.
+/// The response of the rate limit service.
 #[derive(Clone, Debug)]
 pub enum RateLimitVerdict {
-    /// The request may pass.
+    /// The request is within the limit.
     Ok {
-        /// Added to the request.
+        /// Headers to add to the request.
         request_headers: Headers,
-        /// Added to the response.
+        /// Headers to add to the response.
         response_headers: Headers,
     },
-    /// It may not.
+    /// The request exceeds the limit.
     OverLimit {
-        /// Added to the response.
+        /// Headers to add to the response.
         response_headers: Headers,
         /// The response's body.
         body: Vec<u8>,
     },
-    /// No answer, or none that makes sense.
+    /// The call failed or returned an invalid response.
     Error,
 }
 
-/// What came of asking an authorizer.
+/// The result of an external authorization check.
 #[derive(Clone, Debug)]
 pub enum Authorization {
-    /// The request may pass.
+    /// The request is allowed, with these modifications.
     Allowed(AuthzMutations),
-    /// It is answered so, with this body.
+    /// The request is denied with this response head and body.
     Denied(ResponseHead, Vec<u8>),
-    /// Its body is longer than what may be shown.
+    /// The request body exceeds the limit for the check.
     TooLarge,
-    /// No answer, or none that makes sense.
+    /// The call failed or returned an invalid response.
     Error,
 }
 
-/// What an authorizer wants changed of a request that it allows.
+/// The modifications that an authorization service makes to a request that it allows.
 #[derive(Clone, Debug, Default)]
 pub struct AuthzMutations {
-    /// Headers of the request,
+    /// Changes to the request headers.
     pub request: Vec<HeaderEdit>,
-    /// and those that it loses after that.
+    /// Request headers to remove after those changes.
     pub removed: Vec<HeaderName>,
-    /// Parameters of its query; without a value they go.
+    /// Query parameters to set, or to remove if the value is `None`.
     pub parameters: Vec<(String, Option<String>)>,
-    /// Headers of the response.
+    /// Changes to the response headers.
     pub response: Vec<HeaderEdit>,
 }
 
-/// A header, and what is done where there is one of its name.
+/// A header name and value, and how to treat an existing header of that name.
 pub type HeaderEdit = (HeaderName, HeaderValue, AppendAction);

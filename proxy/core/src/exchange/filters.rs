@@ -1,4 +1,4 @@
-//! The filters before the router, in the chain's order.
+//! Runs the HTTP filter chain up to the router, and implements the CORS, fault injection and rate limit filters.
 
 use std::sync::{Arc, PoisonError};
 
@@ -19,22 +19,22 @@ use crate::{cors, fault, ratelimit};
 
 const RATE_LIMITED: HeaderName = HeaderName::from_static("x-envoy-ratelimited");
 
-/// gRPC's RESOURCE_EXHAUSTED.
+/// The gRPC status code RESOURCE_EXHAUSTED.
 const RESOURCE_EXHAUSTED: u32 = 8;
 
-/// Connections' own buckets that one connection keeps: as many limits as a chain may have.
+/// Maximum number of per-connection rate limit states on one connection: as many limits as a filter chain may have.
 const MAX_LIMITS_PER_CONNECTION: usize = 16;
 
-/// What a filter says.
+/// The result of running a filter.
 pub(super) enum FilterStatus {
-    /// The next, please.
+    /// Continue with the next filter.
     Continue,
-    /// It waits, or has answered.
+    /// The filter has paused the request or sent a local reply.
     Stop,
 }
 
 impl Exchange {
-    /// Goes through the filters from `first` on, and then the router.
+    /// Runs the filters starting at index `first`, and then the router.
     pub(super) fn run_filters(
         &mut self,
         first: usize,
@@ -93,7 +93,7 @@ impl Exchange {
         filter_default: Option<&Arc<crate::config::CorsPolicy>>,
         effects: &mut Vec<Effect>,
     ) -> FilterStatus {
-        // Nearly every request is none of CORS's.
+        // Fast path: most requests have no `origin` header.
         if !self.head.headers.contains_key(http::header::ORIGIN) {
             return FilterStatus::Continue;
         }
@@ -172,7 +172,7 @@ impl Exchange {
         };
         let (status, grpc) = match abort {
             Abort::Http(status) => (status, None),
-            // Who does not speak gRPC sees 200.
+            // A gRPC abort has the HTTP status 200, which is what a non-gRPC client sees.
             Abort::Grpc(status) => (200, Some(status)),
         };
         self.reply(
@@ -184,7 +184,7 @@ impl Exchange {
         FilterStatus::Stop
     }
 
-    /// The delay is over: an abort may follow, else the next filter.
+    /// Resumes after an injected delay, with either an abort or the next filter.
     pub(super) fn after_delay(
         &mut self,
         index: usize,
@@ -276,7 +276,7 @@ impl Exchange {
         FilterStatus::Stop
     }
 
-    /// The buckets of this connection alone.
+    /// Returns this connection's own token buckets for a per-connection limit.
     fn connection_limit(&self, limit: &Arc<LocalRateLimit>) -> ratelimit::LimitState {
         let key = Arc::as_ptr(limit) as usize;
         let mut limits = self
@@ -324,7 +324,7 @@ impl Exchange {
         FilterStatus::Stop
     }
 
-    /// The rate limit service answered, or did not in time.
+    /// Handles the response or timeout of the rate limit service.
     pub(super) fn on_rate_limit_response(
         &mut self,
         response: RateLimitVerdict,
@@ -380,7 +380,7 @@ impl Exchange {
         }
     }
 
-    /// Counted at the cluster that the request is for, as Envoy does.
+    /// Updates the rate limit statistics of the request's upstream cluster, as Envoy does.
     fn count_rate_limit(&self, response: &RateLimitVerdict, denies: bool, context: &Context<'_>) {
         let matched = self.matched_route.as_ref();
         let name = matched.and_then(|matched| matched.cluster(&self.head));
@@ -400,7 +400,7 @@ impl Exchange {
         }
     }
 
-    /// When what a filter waits for is over.
+    /// Returns the deadline of the filter that has paused the request, if any.
     pub(super) fn filter_deadline(&self) -> Option<Nanos> {
         match self.stage {
             Stage::Filter(_, Wait::Delay(until) | Wait::RateLimit(until)) => Some(until),

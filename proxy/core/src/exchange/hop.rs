@@ -1,4 +1,4 @@
-//! What a hop does to every request and response, whatever its route: Envoy's
+//! Header sanitizing and proxy headers for every request and response, regardless of the route, like Envoy's
 //! `ConnectionManagerUtility`.
 
 use std::net::{IpAddr, SocketAddr};
@@ -39,29 +39,30 @@ const INTERNAL_ONLY: [&str; 14] = [
     "x-envoy-hedge-on-per-try-timeout",
 ];
 
-/// Headers of an edge's clients that are not believed either.
+/// Additional headers that an edge proxy removes from external requests.
 const EDGE_ONLY: [&str; 3] = [
     "x-envoy-decorator-operation",
     "x-envoy-downstream-service-cluster",
     "x-envoy-downstream-service-node",
 ];
 
-/// How names of headers that ask for something begin after `x-envoy-`; others only tell.
+/// Name prefixes, after `x-envoy-`, of the headers that control proxy behavior. All other `x-envoy-*` headers are
+/// informational.
 const CONTROL_HEADER_PREFIXES: [&str; 11] = [
     "re", "max", "up", "exp", "force", "ip", "orig", "hedge", "int", "dec", "down",
 ];
 
-/// Which headers of interest a map has, found in one pass.
+/// Records which relevant headers are present, determined in a single pass.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct PresentHeaders {
-    /// Headers that end at a hop.
+    /// A hop-by-hop header is present.
     hop: bool,
     forwarded_for: bool,
     forwarded_proto: bool,
     client_cert: bool,
     request_id: bool,
     te: bool,
-    /// Any `x-envoy-…` that asks for something.
+    /// An `x-envoy-*` control header is present.
     pub has_control_headers: bool,
 }
 
@@ -99,20 +100,20 @@ impl PresentHeaders {
     }
 }
 
-/// What a request's beginning tells.
+/// Properties of a request that are determined while its headers are sanitized.
 #[derive(Clone, Debug)]
 pub(super) struct RequestProperties {
     /// The client's address.
     pub remote: SocketAddr,
-    /// Whether it counts as internal.
+    /// Whether the request counts as internal.
     pub internal: bool,
-    /// The protocol it wants to change to.
+    /// The requested upgrade protocol.
     pub upgrade: Option<Box<str>>,
-    /// Whether it has any `x-envoy-…` header that asks for something.
+    /// Whether the request has an `x-envoy-*` control header.
     pub has_control_headers: bool,
 }
 
-/// Cleans a request's head as it comes in, adds what a proxy adds, and tells whose it is.
+/// Sanitizes an incoming request head, adds the proxy headers, and determines the client address.
 pub(super) fn mutate_request_headers(
     connection: &Connection,
     head: &mut RequestHead,
@@ -163,7 +164,8 @@ pub(super) fn mutate_request_headers(
     if !present.forwarded_proto && !hcm.use_remote_address {
         headers.insert(FORWARDED_PROTO, scheme);
     }
-    // HTTP/1 says no scheme of its own: a trusted proxy's word counts, then the connection.
+    // HTTP/1 requests carry no scheme. Use the `x-forwarded-proto` of a trusted proxy, or else derive it from the
+    // connection.
     if connection.protocol != Protocol::Http2
         && let Some(scheme) = headers.get(&FORWARDED_PROTO)
     {
@@ -230,7 +232,7 @@ pub(super) fn mutate_request_headers(
     }
 }
 
-/// Cleans a response's headers and adds what a proxy adds.
+/// Sanitizes the response headers and adds the proxy headers.
 pub(super) fn mutate_response_headers(
     connection: &Connection,
     request: &RequestHead,
@@ -248,7 +250,7 @@ pub(super) fn mutate_response_headers(
         ServerHeader::PassThrough => false,
     };
     if server {
-        // Nearly always Envoy's default, which needs no copy.
+        // The name is almost always one of these defaults, which need no allocation.
         let name = match &*hcm.server_name {
             "envoy" => Some(HeaderValue::from_static("envoy")),
             "istio-envoy" => Some(HeaderValue::from_static("istio-envoy")),
@@ -266,12 +268,12 @@ pub(super) fn mutate_response_headers(
     append_via(headers, hcm.via.as_deref());
 }
 
-/// Whether a header is for one hop alone, also where the protocol changes.
+/// Returns true for a hop-by-hop header that is removed even on an upgrade.
 fn is_hop_by_hop(name: &HeaderName) -> bool {
     name == TRANSFER_ENCODING || name == KEEP_ALIVE || name == PROXY_CONNECTION
 }
 
-/// Removes the headers that `connection` names, which are for this hop alone (RFC 9110 §7.6.1).
+/// Removes the hop-by-hop headers that the `connection` header lists (RFC 9110 §7.6.1).
 fn remove_connection_headers(headers: &mut Headers) {
     if headers.get_all(CONNECTION).all(|it| it == "keep-alive") {
         return;
@@ -282,14 +284,14 @@ fn remove_connection_headers(headers: &mut Headers) {
     let named = named.to_ascii_lowercase();
     for name in named.split(',').map(str::trim_ascii) {
         match name {
-            // These are dealt with by what they mean.
+            // These options have their own semantics and are handled elsewhere.
             "" | "close" | "connection" | "http2-settings" | "keep-alive" | "te" | "upgrade" => {}
             name => drop(headers.remove(name)),
         }
     }
 }
 
-/// What the headers want to upgrade to: `connection` names `upgrade`, and that names it.
+/// Returns the value of the `upgrade` header if the `connection` header lists `upgrade`.
 fn upgrade_of(headers: &Headers) -> Option<Box<str>> {
     let protocol = headers.get(UPGRADE)?.to_str().ok()?;
     let named = headers
@@ -300,7 +302,7 @@ fn upgrade_of(headers: &Headers) -> Option<Box<str>> {
     named.then(|| protocol.into())
 }
 
-/// `te` may only say `trailers` past one hop.
+/// Reduces the `te` header to `trailers`, the only value that may be forwarded, or removes it.
 fn keep_trailers_only(headers: &mut Headers) {
     let Some(value) = headers.get(TE) else { return };
     let trailers = value.to_str().is_ok_and(|value| {
@@ -315,8 +317,8 @@ fn keep_trailers_only(headers: &mut Headers) {
     }
 }
 
-/// The address in `x-forwarded-for` after skipping this many from the end, and whether it is the
-/// only one.
+/// Returns the address in `x-forwarded-for` after skipping `skip` entries from the end, and whether it is the only
+/// entry.
 fn last_forwarded(headers: &Headers, skip: usize) -> Option<(IpAddr, bool)> {
     let name = FORWARDED_FOR;
     let all = crate::head::joined(headers, &name)?;
@@ -327,7 +329,7 @@ fn last_forwarded(headers: &Headers, skip: usize) -> Option<(IpAddr, bool)> {
 
 fn append_forwarded_for(headers: &mut Headers, connection: &Connection) {
     let remote = connection.remote.ip();
-    // A client on this machine is known by this machine's address.
+    // A loopback client is recorded with the address of this host.
     let own = if remote.is_loopback() {
         connection.own_address()
     } else {
@@ -408,10 +410,10 @@ fn strip_authority(connection: &Connection, head: &mut RequestHead) {
     }
 }
 
-/// A random UUID, version 4 (RFC 9562).
+/// Generates a random version 4 UUID (RFC 9562).
 fn request_id(rng: &mut dyn RngCore) -> HeaderValue {
     const DIGITS: &[u8; 16] = b"0123456789abcdef";
-    /// Where the digits of each octet begin.
+    /// Offset of each byte's two hex digits in the UUID string.
     const OFFSETS: [usize; 16] = [0, 2, 4, 6, 9, 11, 14, 16, 19, 21, 24, 26, 28, 30, 32, 34];
     let mut random = [0u8; 16];
     rng.fill_bytes(&mut random);
@@ -422,6 +424,6 @@ fn request_id(rng: &mut dyn RngCore) -> HeaderValue {
         text[at] = DIGITS[usize::from(byte >> 4)];
         text[at + 1] = DIGITS[usize::from(byte & 0x0f)];
     }
-    // Hexadecimal digits and hyphens are a header value.
+    // Hex digits and hyphens are always a valid header value.
     HeaderValue::from_bytes(&text).unwrap_or(HeaderValue::from_static("-"))
 }

@@ -1,4 +1,4 @@
-//! What became of a request, for statistics and logs.
+//! The outcome of a request, for statistics and access logs.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -9,25 +9,25 @@ use crate::format::StreamInfo;
 use crate::headers::Headers;
 use crate::time::Nanos;
 
-/// What became of a request.
+/// The outcome of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Outcome {
-    /// The status sent to the client; none where there was none.
+    /// The status sent to the client, or `None` if no response was sent.
     pub status: Option<u16>,
-    /// The gRPC status, where it is known.
+    /// The gRPC status, if known.
     pub grpc_status: Option<u64>,
     /// Response flags.
     pub flags: Flags,
-    /// Whether the proxy answered itself.
+    /// True if the response was a local reply.
     pub is_local_reply: bool,
-    /// Attempts.
+    /// Number of upstream attempts.
     pub attempts: u32,
-    /// From the request's head to the response's end.
+    /// Time from the request head to the end of the response.
     pub duration: Duration,
 }
 
 impl Exchange {
-    /// What became of the request so far.
+    /// Returns the outcome of the request so far.
     #[must_use]
     pub fn outcome(&self, now: Nanos) -> Outcome {
         Outcome {
@@ -40,24 +40,25 @@ impl Exchange {
         }
     }
 
-    /// Response flags so far.
+    /// Returns the response flags set so far.
     #[must_use]
     pub fn flags(&self) -> Flags {
         self.flags
     }
 
-    /// Adds a flag that the driver alone can know.
+    /// Adds response flags for conditions that only the runtime can detect.
     pub fn add_flags(&mut self, flags: Flags) {
         self.flags.insert(flags);
     }
 
-    /// Why the response is as it is, in Envoy's `%RESPONSE_CODE_DETAILS%`.
+    /// Returns the reason for the response, as in Envoy's `%RESPONSE_CODE_DETAILS%`.
     #[must_use]
     pub fn details(&self) -> &str {
         &self.details
     }
 
-    /// What formats need; the driver adds what only it knows (bytes, the upstream's local end).
+    /// Returns the values that format strings refer to. The runtime adds those that only it has, such as byte counts
+    /// and the upstream local address.
     #[must_use]
     pub fn stream_info<'a>(&'a self, response: Option<&'a Headers>) -> StreamInfo<'a> {
         let connection = &*self.connection;
@@ -101,7 +102,7 @@ impl Exchange {
         }
     }
 
-    /// The cluster that the request goes to, or would have gone to had no filter answered it.
+    /// Returns the upstream cluster of the request, or the route's cluster if a filter sent a local reply.
     #[must_use]
     pub fn upstream_cluster(&self) -> Option<&str> {
         match &self.forwarding {
@@ -113,13 +114,13 @@ impl Exchange {
                     .as_deref()
                     .unwrap_or(&forwarding.name),
             ),
-            // A filter answered: the route had chosen a cluster by then, as Envoy's logs tell.
+            // A filter sent a local reply. Envoy logs the cluster that the route had already selected.
             None if self.flags.contains(Flags::NO_CLUSTER_FOUND) => None,
             None => self.matched_route.as_ref()?.cluster(&self.head),
         }
     }
 
-    /// The local end of the client's connection and its peer, for the driver's own records.
+    /// Returns the remote and local addresses of the downstream connection.
     #[must_use]
     pub fn addresses(&self) -> (SocketAddr, SocketAddr) {
         (self.connection.remote, self.connection.local)

@@ -1,21 +1,21 @@
-//! Normalisation of paths before routing (RFC 3986 §6.2.2, and what Envoy's canonicaliser does).
+//! Path normalization before routing, following RFC 3986 §6.2.2 and Envoy's canonicalizer.
 
 use crate::config::EscapedSlashes;
 
-/// What becomes of a path.
+/// The result of normalizing a path.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Normalised {
-    /// It stays.
+    /// The path is unchanged.
     Same,
-    /// It becomes this.
+    /// The path is replaced by this one.
     Changed(String),
-    /// The client is sent there.
+    /// The client is redirected to this path.
     Redirect(String),
-    /// It is refused.
+    /// The request is rejected.
     Rejected,
 }
 
-/// Settings of the connection manager.
+/// The path normalization settings of the connection manager.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Rules {
     pub normalize: bool,
@@ -23,7 +23,7 @@ pub(super) struct Rules {
     pub escaped_slashes: EscapedSlashes,
 }
 
-/// Normalises path and query; the query stays as it is.
+/// Normalizes the path of a request target. The query string is left unchanged.
 pub(super) fn normalise(target: &str, rules: Rules) -> Normalised {
     let (path, query) = match target.split_once('?') {
         Some((path, query)) => (path, Some(query)),
@@ -94,8 +94,8 @@ fn merge_slashes(path: &str) -> String {
     out
 }
 
-/// Backslashes become slashes, escaped unreserved letters are decoded, dot segments resolved;
-/// none where the path is not absolute or an escape is broken by a NUL.
+/// Converts backslashes to slashes, decodes escaped unreserved characters and resolves dot segments. Returns `None` if
+/// the path is not absolute or contains `%00`.
 fn canonical(path: &str) -> Option<String> {
     if !path.starts_with(['/', '\\']) {
         return None;

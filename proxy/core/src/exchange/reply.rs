@@ -1,4 +1,4 @@
-//! Answers of the proxy's own, as Envoy's `sendLocalReply` makes them.
+//! Local replies: responses that the proxy generates itself, like Envoy's `sendLocalReply`.
 
 use std::borrow::Cow;
 
@@ -19,10 +19,10 @@ pub(super) const ATTEMPT_COUNT: HeaderName = HeaderName::from_static("x-envoy-at
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 const GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
 
-/// What gRPC encodes in a message: all but printable ASCII, and the percent sign.
+/// Characters that are percent-encoded in `grpc-message`: `%` and everything that is not printable ASCII.
 const GRPC_MESSAGE_SET: &AsciiSet = &CONTROLS.add(b'%');
 
-/// An answer before the route's and the connection manager's changes.
+/// A local reply before the route's header changes and the connection manager's local reply rules are applied.
 pub(super) struct LocalReply {
     status: u16,
     body: Cow<'static, [u8]>,
@@ -59,7 +59,7 @@ impl LocalReply {
         }
     }
 
-    /// A direct response of a route.
+    /// Creates the reply for a route's direct response.
     pub fn direct(direct: &DirectResponse) -> LocalReply {
         let mut reply = LocalReply::new(direct.status.as_u16(), "", "direct_response");
         reply.body = Cow::Owned(direct.body.to_vec());
@@ -76,7 +76,7 @@ impl LocalReply {
         self
     }
 
-    /// Flags that Envoy sets only after the answer is made, so that its headers do not show them.
+    /// Sets flags that Envoy adds only after building the reply, so its headers do not reflect them.
     pub fn late_flags(mut self, flags: Flags) -> LocalReply {
         self.late_flags = flags;
         self
@@ -104,26 +104,26 @@ impl LocalReply {
         self
     }
 
-    /// Headers with format strings, added after the route's.
+    /// Sets headers with format strings, which are added after those of the route.
     pub fn additions(mut self, additions: &[HeaderAddition]) -> LocalReply {
         self.additions = additions.to_vec();
         self
     }
 
-    /// The gRPC status instead of the one that the HTTP status stands for.
+    /// Overrides the gRPC status that is otherwise derived from the HTTP status.
     pub fn grpc(mut self, status: Option<u32>) -> LocalReply {
         self.grpc_status = status;
         self
     }
 
-    /// The router had begun to look for a host, so the number of attempts may be told.
+    /// Marks that the router had started host selection, so the reply may include the attempt count.
     pub fn attempt(mut self) -> LocalReply {
         self.is_attempt = true;
         self
     }
 
-    /// Not a local reply in Envoy's sense but a filter's own answer (a CORS preflight): the
-    /// route's changes do not apply.
+    /// Marks a response that a filter generates directly, such as a CORS preflight response. Envoy does not treat it as
+    /// a local reply, so the route's changes do not apply.
     pub fn plain(mut self) -> LocalReply {
         self.is_plain = true;
         self
@@ -131,7 +131,7 @@ impl LocalReply {
 }
 
 impl Exchange {
-    /// Answers; or, where an answer is on its way already, breaks that off.
+    /// Sends a local reply, or resets the downstream stream if a response has already started.
     pub(super) fn reply(&mut self, local: LocalReply, effects: &mut Vec<Effect>) {
         self.flags.insert(local.flags);
         self.cancel(effects);
@@ -211,7 +211,7 @@ impl Exchange {
         }
     }
 
-    /// The connection manager's changes to local replies: the first that fits.
+    /// Applies the first matching local reply rule of the connection manager.
     fn apply_local_reply_rules(
         &self,
         status: &mut u16,
@@ -238,7 +238,7 @@ impl Exchange {
             local_reply_body: Some(&text),
             ..self.stream_info(None)
         };
-        // In this order, so that headers see the status as it was and the body as it becomes.
+        // The order matters: the headers see the original status, and the body sees the new one.
         add_to_response(&mapper.headers_to_add, headers, &info(*status));
         if let Some(code) = mapper.status {
             *status = code;
@@ -253,7 +253,7 @@ impl Exchange {
         }
     }
 
-    /// What filters add to every answer.
+    /// Adds the headers that filters contribute to every response.
     pub(super) fn add_filter_headers(&self, headers: &mut Headers) {
         super::auth::apply_header_edits(headers, &self.response_edits);
         if let Some(allowed_origin) = &self.cors {
@@ -272,7 +272,7 @@ impl Exchange {
         }
     }
 
-    /// Time as the exchange last saw it.
+    /// Advances the time of the last activity to `now`.
     pub(super) fn advance_time(&mut self, now: Nanos) {
         self.last_activity = self.last_activity.max(now);
     }

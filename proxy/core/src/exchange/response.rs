@@ -1,4 +1,4 @@
-//! The answer on its way.
+//! Handling of upstream responses.
 
 use std::borrow::Cow;
 
@@ -18,7 +18,7 @@ use crate::upstream::ClusterStats;
 const SERVICE_TIME: HeaderName = HeaderName::from_static("x-envoy-upstream-service-time");
 
 impl Exchange {
-    /// The answer's head came: passed on, or tried again.
+    /// Handles the upstream response head: forwards it or schedules a retry.
     pub(super) fn on_response_head(
         &mut self,
         head: &mut ResponseHead,
@@ -80,7 +80,7 @@ impl Exchange {
         }
     }
 
-    /// Changes the head as it goes to the client.
+    /// Prepares the response head for the client.
     fn forward_head(
         &mut self,
         head: &mut ResponseHead,
@@ -94,7 +94,7 @@ impl Exchange {
         self.response_began = Some(context.now);
         self.stage = Stage::Streaming;
         if let Some(forwarding) = &mut self.forwarding {
-            // Whatever may still come is no reason to try again: their places are free.
+            // Nothing can be retried from here on, so release the retry state and its circuit breaker permit.
             forwarding.retries = None;
             forwarding.buffers_body = false;
             forwarding.cluster.stats.record_response(status);
@@ -124,14 +124,14 @@ impl Exchange {
         hop::mutate_response_headers(&self.connection, &self.head, &mut head.headers);
     }
 
-    /// The answer has come in full.
+    /// Handles the end of the upstream response.
     pub(super) fn response_end(&mut self, context: &mut Context<'_>, effects: &mut Vec<Effect>) {
         if self.stage != Stage::Streaming {
             return;
         }
         self.advance_time(context.now);
         if self.request_ended.is_none() {
-            // The rest of the request is of no use to the host any more.
+            // The upstream has finished responding, so it does not need the rest of the request.
             self.cancel(effects);
         }
         self.finish(context.now);

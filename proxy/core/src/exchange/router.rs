@@ -1,5 +1,5 @@
-//! The router: answers itself, or chooses a cluster and a host and tries until there is an
-//! answer.
+//! The router filter: sends a local reply, or selects a cluster and a host and makes attempts until there is a
+//! response.
 
 use std::sync::Arc;
 
@@ -28,7 +28,7 @@ const DROP_OVERLOAD: HeaderName = HeaderName::from_static("x-envoy-drop-overload
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 
 impl Exchange {
-    /// What the route wants.
+    /// Performs the action of the matched route.
     pub(super) fn route(&mut self, context: &mut Context<'_>, effects: &mut Vec<Effect>) {
         self.advance_time(context.now);
         let envoy_headers = !self.connection.hcm.router().suppress_envoy_headers;
@@ -58,7 +58,7 @@ impl Exchange {
                     effects,
                 );
             }
-            // To Envoy a route to a cluster without a name.
+            // Envoy treats this as a route to a cluster with an empty name.
             RouteAction::NonForwarding => self.reply(
                 LocalReply::new(503, "", "cluster_not_found").flags(Flags::NO_CLUSTER_FOUND),
                 effects,
@@ -122,7 +122,8 @@ impl Exchange {
         self.attempt(matched, host, context, effects);
     }
 
-    /// A share of requests that the control plane asked to drop.
+    /// Rejects the fraction of requests that the control plane configured in `drop_overloads`. Returns true if this
+    /// request was dropped.
     fn drops_overload(&mut self, context: &mut Context<'_>, effects: &mut Vec<Effect>) -> bool {
         let Some(cluster) = self.cluster().cloned() else {
             return false;
@@ -159,7 +160,7 @@ impl Exchange {
         );
     }
 
-    /// Headers, timeouts and retries of the request as it goes upstream.
+    /// Sets up the headers, timeouts and retry state of the upstream request.
     fn prepare(
         &mut self,
         matched: &MatchedRoute,
@@ -197,7 +198,7 @@ impl Exchange {
         let connection = self.connection.clone();
         let mut has_control_headers = self.has_control_headers;
         for changes in matched.header_changes() {
-            // What is added may ask for retries too.
+            // Added headers may include `x-envoy-*` retry headers.
             has_control_headers = true;
             let info = StreamInfo {
                 upstream_cluster: Some(&forwarding.name),
@@ -226,7 +227,7 @@ impl Exchange {
         self.forwarding = Some(forwarding);
     }
 
-    /// Copies for mirrors, each to a host of its own.
+    /// Sends a copy of the request to a host of each mirror cluster.
     fn mirror(
         &mut self,
         matched: &MatchedRoute,
@@ -274,7 +275,7 @@ impl Exchange {
                 .as_ref()
                 .and_then(|forwarding| forwarding.timeouts.global);
             if let Some(forwarding) = &mut self.forwarding {
-                // A mirror needs the body too, but no longer than it comes.
+                // A mirror also needs the body, but only while the body is still arriving.
                 forwarding.buffers_body |= self.request_ended.is_none();
             }
             effects.push(Effect::Mirror(MirrorRequest {
@@ -359,7 +360,7 @@ impl Exchange {
         self.start_timeouts(context.now);
     }
 
-    /// The attempt has a stream.
+    /// Handles the assignment of an upstream stream to the attempt.
     pub(super) fn on_attached(
         &mut self,
         lease: Lease,
@@ -393,7 +394,8 @@ impl Exchange {
         effects.extend(change.map(Effect::Ejected));
     }
 
-    /// The request's end, or an attempt's beginning after it, starts the timeouts.
+    /// Starts the route timeout and the per-try timeout, provided that the request is complete and an attempt is in
+    /// flight.
     pub(super) fn start_timeouts(&mut self, now: Nanos) {
         let Some(ended) = self.request_ended else {
             return;
@@ -413,7 +415,7 @@ impl Exchange {
         }
     }
 
-    /// The attempt broke: again, or the answer is an error.
+    /// Handles a failed attempt: schedules a retry or sends an error reply.
     pub(super) fn on_upstream_reset(
         &mut self,
         reason: ResetReason,
@@ -491,7 +493,7 @@ impl Exchange {
         self.reply(reply, effects);
     }
 
-    /// Decides about a retry after a break; true where one will follow.
+    /// Decides whether to retry after a reset or connection failure. Returns true if a retry is scheduled.
     pub(super) fn maybe_retry_reset(
         &mut self,
         reason: ResetReason,
@@ -513,7 +515,7 @@ impl Exchange {
         self.apply_retry_decision(decision, context.now)
     }
 
-    /// Takes over a decision; true where a retry will follow.
+    /// Applies a retry decision. Returns true if a retry is scheduled.
     pub(super) fn apply_retry_decision(&mut self, decision: Decision, now: Nanos) -> bool {
         match decision {
             Decision::After(wait) => {
@@ -527,7 +529,7 @@ impl Exchange {
         false
     }
 
-    /// The back-off is over: another attempt, on the cluster as it is now.
+    /// Starts the next attempt after the backoff, using the current state of the cluster.
     pub(super) fn start_retry(&mut self, context: &mut Context<'_>, effects: &mut Vec<Effect>) {
         let Some(matched) = self.matched_route.clone() else {
             return;
@@ -569,7 +571,7 @@ impl Exchange {
         self.attempt(&matched, host, context, effects);
     }
 
-    /// The body can no longer be kept: no more retries; and where one waits, no answer can come.
+    /// Disables retries because the body exceeds the buffer limit. If a retry is already in backoff, the request fails.
     pub(super) fn body_too_large(&mut self, context: &mut Context<'_>, effects: &mut Vec<Effect>) {
         self.advance_time(context.now);
         let in_backoff = matches!(self.stage, Stage::Backoff(_));
@@ -610,7 +612,7 @@ fn reset_flag(reason: ResetReason) -> Flags {
     }
 }
 
-/// `host` becomes `host-shadow`, before its port.
+/// Appends `-shadow` to the host in `:authority`, before the port.
 fn shadow_authority(head: &mut RequestHead) {
     let authority = head.authority();
     let shadow = match authority.split_once(':') {

@@ -1,4 +1,4 @@
-//! What happens when time passes.
+//! The deadlines of an exchange, and the handling of timeouts.
 
 use super::connection::Context;
 use super::effect::{Effect, RateLimitVerdict};
@@ -11,8 +11,8 @@ use crate::time::Nanos;
 use crate::upstream::ClusterStats;
 
 impl Exchange {
-    /// When [`super::Event::Time`] is due; none where nothing waits for time. It may turn out
-    /// that there is nothing to do yet, since bytes that pass put some deadlines off.
+    /// Returns when [`super::Event::Time`] is due, or `None` if no timer is pending. The event may find nothing to do,
+    /// because body activity postpones the idle deadlines.
     #[must_use]
     pub fn deadline(&self) -> Option<Nanos> {
         if self.stage == Stage::Done {
@@ -143,7 +143,7 @@ impl Exchange {
         }
     }
 
-    /// Nothing of the request has come for too long: 504, or 408 where it never came in full.
+    /// Returns the status for a timeout: 504, or 408 if the request was not received completely.
     fn timeout_status(&self) -> u16 {
         if self.request_ended.is_some() {
             504
@@ -172,7 +172,7 @@ impl Exchange {
             .map(|_| 204)
     }
 
-    /// The whole request took too long.
+    /// Handles the expiry of the route timeout.
     fn global_timeout(&mut self, context: &mut Context<'_>, effects: &mut Vec<Effect>) {
         self.advance_time(context.now);
         let waiting = self.stage == Stage::Waiting;
@@ -181,7 +181,7 @@ impl Exchange {
             ClusterStats::inc(&forwarding.cluster.stats.upstream_rq_timeout);
             if let Some(current) = &forwarding.current {
                 ClusterStats::inc(&current.host.totals.timeouts);
-                // A host that was never reached, or whose answer is on its way, is not at fault.
+                // Outlier detection does not blame a host that was never reached or that has started to respond.
                 if waiting && current.lease.is_some() {
                     let change = forwarding.cluster.report(
                         &current.host,
@@ -203,7 +203,7 @@ impl Exchange {
         self.reply(reply, effects);
     }
 
-    /// One attempt took too long: again, or 504.
+    /// Handles a per-try timeout: schedules a retry or replies with 504.
     fn attempt_timeout(
         &mut self,
         details: &'static str,
@@ -241,7 +241,7 @@ impl Exchange {
         self.reply(reply, effects);
     }
 
-    /// One attempt's stream lasted too long.
+    /// Handles an attempt that has reached the upstream maximum stream duration.
     fn on_max_stream_duration(&mut self, context: &mut Context<'_>, effects: &mut Vec<Effect>) {
         self.advance_time(context.now);
         let streaming = self.stage == Stage::Streaming;

@@ -1,4 +1,4 @@
-//! What each command operator stands for.
+//! Evaluation of the command operators in format strings.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -10,97 +10,98 @@ use crate::head::RequestHead;
 use crate::headers::Headers;
 use crate::metadata::Metadata;
 
-/// What is known of a stream when a format is written. A field that is not known yet is none.
+/// The request attributes that format strings can refer to, like Envoy's `StreamInfo`. A field is `None` until its
+/// value is known.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct StreamInfo<'a> {
-    /// The request.
+    /// The request head.
     pub request: Option<&'a RequestHead>,
     /// Response headers.
     pub response: Option<&'a Headers>,
     /// Response trailers.
     pub trailers: Option<&'a Headers>,
-    /// The response's status; zero where there was none.
+    /// The response status, which is formatted as 0 if there was no response.
     pub response_code: Option<u16>,
-    /// Why the response has that status.
+    /// The reason for the response status.
     pub response_code_details: Option<&'a str>,
-    /// Why the connection ended.
+    /// The reason why the connection was terminated.
     pub connection_termination_details: Option<&'a str>,
     /// Response flags.
     pub flags: Flags,
-    /// `HTTP/1.1`, `HTTP/2`.
+    /// The downstream protocol, such as `HTTP/1.1` or `HTTP/2`.
     pub protocol: Option<&'a str>,
-    /// When the request began, nanoseconds since 1970.
+    /// Start time of the request in nanoseconds since the Unix epoch.
     pub start_unix_nanos: u64,
-    /// From the request's first byte to the response's last.
+    /// Time from the first byte of the request to the last byte of the response.
     pub duration: Option<Duration>,
-    /// From the request's first byte to its last.
+    /// Time from the first to the last byte of the request.
     pub request_duration: Option<Duration>,
-    /// From the request's first byte to the response's first.
+    /// Time from the first byte of the request to the first byte of the response.
     pub response_duration: Option<Duration>,
-    /// From the response's first byte from upstream to its last to the client.
+    /// Time from receiving the first response byte from the upstream to sending the last byte to the client.
     pub response_tx_duration: Option<Duration>,
-    /// Body bytes of the request.
+    /// Size of the request body in bytes.
     pub bytes_received: u64,
-    /// Body bytes of the response.
+    /// Size of the response body in bytes.
     pub bytes_sent: u64,
-    /// The chosen host's address.
+    /// The address of the selected upstream host.
     pub upstream_host: Option<SocketAddr>,
-    /// The cluster's name.
+    /// The name of the upstream cluster.
     pub upstream_cluster: Option<&'a str>,
-    /// The local end of the upstream connection.
+    /// The local address of the upstream connection.
     pub upstream_local_address: Option<SocketAddr>,
-    /// Why the upstream's transport failed.
+    /// The reason for an upstream transport failure.
     pub upstream_transport_failure_reason: Option<&'a str>,
-    /// Upstream attempts.
+    /// Number of upstream attempts.
     pub upstream_attempts: u32,
-    /// The client's address (by `x-forwarded-for` where trusted).
+    /// The client address, taken from `x-forwarded-for` if that header is trusted.
     pub downstream_remote_address: Option<SocketAddr>,
     /// The directly connected peer's address.
     pub downstream_direct_remote_address: Option<SocketAddr>,
-    /// The local end of the client's connection.
+    /// The local address of the downstream connection.
     pub downstream_local_address: Option<SocketAddr>,
-    /// SNI.
+    /// The SNI that the client sent.
     pub requested_server_name: Option<&'a str>,
     /// The route's name.
     pub route_name: Option<&'a str>,
     /// The filter chain's name.
     pub filter_chain_name: Option<&'a str>,
-    /// This machine's name.
+    /// The hostname of this host.
     pub hostname: Option<&'a str>,
-    /// A number of the connection.
+    /// The ID of the downstream connection.
     pub connection_id: Option<u64>,
     /// A unique identifier of the stream.
     pub stream_id: Option<&'a str>,
     /// A local reply's body.
     pub local_reply_body: Option<&'a str>,
-    /// What filters found out.
+    /// Dynamic metadata set by filters.
     pub metadata: Option<&'a Metadata>,
-    /// The first URI in the client's certificate.
+    /// The first URI SAN of the client certificate.
     pub peer_identity: Option<&'a str>,
-    /// The trace, if it is kept.
+    /// The trace ID, if the request is sampled.
     pub trace: Option<u128>,
 }
 
 /// A command operator.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Operator {
-    /// `REQ(X?Y)`.
+    /// `REQ(X?Y)`: request header `X`, falling back to `Y`.
     Request(Arc<str>, Option<Arc<str>>),
-    /// `REQ_WITHOUT_QUERY(X?Y)`.
+    /// `REQ_WITHOUT_QUERY(X?Y)`: request header `X`, falling back to `Y`, without a query string.
     RequestWithoutQuery(Arc<str>, Option<Arc<str>>),
-    /// `RESP(X?Y)`.
+    /// `RESP(X?Y)`: response header `X`, falling back to `Y`.
     Response(Arc<str>, Option<Arc<str>>),
-    /// `TRAILER(X?Y)`.
+    /// `TRAILER(X?Y)`: response trailer `X`, falling back to `Y`.
     Trailer(Arc<str>, Option<Arc<str>>),
-    /// `START_TIME(format)`; empty is Envoy's default.
+    /// `START_TIME(format)`. An empty format selects Envoy's default.
     StartTime(Arc<str>),
-    /// `DURATION`, ms.
+    /// `DURATION`, in milliseconds.
     Duration,
-    /// `REQUEST_DURATION`, ms.
+    /// `REQUEST_DURATION`, in milliseconds.
     RequestDuration,
-    /// `RESPONSE_DURATION`, ms.
+    /// `RESPONSE_DURATION`, in milliseconds.
     ResponseDuration,
-    /// `RESPONSE_TX_DURATION`, ms.
+    /// `RESPONSE_TX_DURATION`, in milliseconds.
     ResponseTxDuration,
     /// `BYTES_RECEIVED`.
     BytesReceived,
@@ -158,7 +159,7 @@ pub enum Operator {
     ConnectionId,
     /// `STREAM_ID`.
     StreamId,
-    /// `GRPC_STATUS`, `GRPC_STATUS_NUMBER` (true).
+    /// `GRPC_STATUS`, or `GRPC_STATUS_NUMBER` if the flag is true.
     GrpcStatus(bool),
     /// `LOCAL_REPLY_BODY`.
     LocalReplyBody,
@@ -168,7 +169,8 @@ pub enum Operator {
     PeerIdentity,
     /// `TRACE_ID`.
     Trace,
-    /// One that Envoy knows and that is never present here (filter state, most of certificates), by its text.
+    /// The name of an Envoy operator that never has a value in this proxy, such as filter state and most certificate
+    /// fields.
     Absent(Arc<str>),
 }
 
@@ -194,7 +196,7 @@ const GRPC_STATUSES: [&str; 17] = [
 ];
 
 impl Operator {
-    /// Whether a JSON log writes a number.
+    /// Returns true if JSON access logs write the value as a number.
     #[must_use]
     pub fn is_number(&self) -> bool {
         matches!(
@@ -214,7 +216,7 @@ impl Operator {
         )
     }
 
-    /// Writes the value; false, and nothing written, where it is absent.
+    /// Appends the operator's value to `out`. Returns false and writes nothing if the value is missing.
     pub fn write(&self, info: &StreamInfo<'_>, out: &mut String) -> bool {
         match self {
             Operator::Request(name, other) => {
@@ -303,7 +305,8 @@ impl Operator {
             Operator::LocalReplyBody => text(info.local_reply_body, out),
             Operator::Metadata(filter, path) => {
                 match info.metadata.and_then(|it| it.get(filter, path)) {
-                    // A claim does not get to begin a line of the log.
+                    // A string with control characters is written as JSON, so that a JWT claim cannot inject a log
+                    // line.
                     Some(serde_json::Value::String(value)) if !value.contains(char::is_control) => {
                         text(Some(value), out)
                     }
@@ -342,7 +345,7 @@ fn millis(value: Option<Duration>, out: &mut String) -> bool {
 }
 
 fn flags(flags: Flags, long: bool, out: &mut String) -> bool {
-    // Where there is none it says so: `-` is a value here, not an absence.
+    // An empty set is written as `-`, which counts as a value and not as missing.
     if long {
         put(out, flags.long());
     } else {

@@ -1,11 +1,11 @@
-//! From text to pieces.
+//! Parser for format strings.
 
 use std::sync::Arc;
 
 use super::Segment;
 use super::operator::Operator;
 
-/// Splits `text` into pieces.
+/// Splits a format string into literal text and operators.
 pub(super) fn parse_segments(text: &str) -> Result<Vec<Segment>, String> {
     let mut segments = Vec::new();
     let mut literal = String::new();
@@ -32,7 +32,7 @@ pub(super) fn parse_segments(text: &str) -> Result<Vec<Segment>, String> {
     Ok(segments)
 }
 
-/// One operator after its opening percent sign, and what follows its closing one.
+/// Parses one operator, starting after its opening `%`. Returns it and the input after its closing `%`.
 fn operator(text: &str) -> Result<(Segment, &str), String> {
     let name_end = text
         .find(|ch: char| !(ch.is_ascii_alphanumeric() || ch == '_'))
@@ -152,7 +152,7 @@ fn operator_by_name(name: &str, argument: Option<&str>) -> Result<Operator, Stri
     })
 }
 
-/// Operators of Envoy whose facts this proxy does not have.
+/// Returns true for the Envoy operators whose values this proxy does not have.
 fn is_known_but_absent(name: &str) -> bool {
     name.starts_with("DOWNSTREAM_PEER_")
         || name.starts_with("DOWNSTREAM_LOCAL_")

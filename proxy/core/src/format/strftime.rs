@@ -1,9 +1,9 @@
-//! Times as Envoy's `START_TIME` writes them, in UTC.
+//! Formats UTC timestamps like Envoy's `START_TIME` operator.
 
 use super::put;
 
-/// Writes a time given in nanoseconds since 1970 by a `strftime` format with Envoy's `%f` (nine
-/// digits), `%3f` (that many) and `%s`; an empty format is `2006-01-02T15:04:05.000Z`.
+/// Formats a time, given in nanoseconds since the Unix epoch, with a `strftime` format. Supports Envoy's `%f` (nine
+/// fractional digits), `%1f` to `%9f` (that many digits) and `%s`. An empty format produces `2006-01-02T15:04:05.000Z`.
 pub fn strftime(format: &str, unix_nanos: u64, out: &mut String) {
     let format = if format.is_empty() {
         "%Y-%m-%dT%H:%M:%S.%3fZ"
@@ -57,10 +57,10 @@ const MONTHS: [&str; 12] = [
     "Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec",
 ];
 
-/// The first day of 1970 was a Thursday.
+/// Weekday names, starting with Thursday, the weekday of 1970-01-01.
 const DAYS: [&str; 7] = ["Thu", "Fri", "Sat", "Sun", "Mon", "Tue", "Wed"];
 
-/// Year, month and day of a day since 1970, by Howard Hinnant's `civil_from_days`.
+/// Converts days since the Unix epoch to year, month and day, using Howard Hinnant's `civil_from_days` algorithm.
 fn civil(days: u64) -> (u64, u64, u64) {
     let shifted = days + 719_468;
     let era = shifted / 146_097;

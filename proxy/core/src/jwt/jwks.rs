@@ -1,4 +1,4 @@
-//! An issuer's keys (RFC 7517), and the tokens that they were found to have signed.
+//! An issuer's JWKS (RFC 7517), with a cache of the tokens whose signature has been verified.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -9,11 +9,13 @@ use trireme_jwt::{Dialect, Key, Token, parse_jwks};
 
 use super::parse::JwtError;
 
-/// Tokens whose signature is not checked again, and the longest of them: the defaults of Envoy's cache.
+/// Maximum number of cached tokens, and the maximum length of a cached token. Both are the defaults of Envoy's JWT
+/// cache.
 const MAX_CACHED_TOKENS: usize = 100;
 const MAX_CACHED_TOKEN_BYTES: usize = 4096;
 
-/// Stands for a token, so that the time of a search tells nothing of others' tokens.
+/// The SHA-256 digest that identifies a cached token, so that lookup timing reveals nothing about other clients'
+/// tokens.
 pub(super) type Digest = [u8; 32];
 
 pub(super) fn digest(text: &str) -> Digest {
@@ -22,7 +24,8 @@ pub(super) fn digest(text: &str) -> Digest {
     digest
 }
 
-/// A set of keys. What it remembers goes with it, so a key that is withdrawn opens nothing any more.
+/// A JSON Web Key Set. The cache of verified tokens is dropped with it, so tokens signed by a withdrawn key stop being
+/// accepted.
 #[derive(Default)]
 pub struct Jwks {
     keys: Vec<Key>,
@@ -35,7 +38,7 @@ impl PartialEq for Jwks {
     }
 }
 
-/// Without the keys, which may be secrets.
+/// Omits the keys, which may be secrets.
 impl fmt::Debug for Jwks {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(out, "{} keys", self.keys.len())
@@ -43,7 +46,7 @@ impl fmt::Debug for Jwks {
 }
 
 impl Jwks {
-    /// Reads a JWKS. What is no key that can be used is left out: its tokens are refused, and all else goes on.
+    /// Parses a JWKS document. Unusable keys are skipped: their tokens are rejected, and the other keys keep working.
     #[must_use]
     pub fn parse(jwks: &[u8]) -> Jwks {
         let set: Value = serde_json::from_slice(jwks).unwrap_or_default();
@@ -53,7 +56,7 @@ impl Jwks {
         }
     }
 
-    /// Whether no token can be good.
+    /// Returns true if there is no usable key, so every token is rejected.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.keys.is_empty()

@@ -1,10 +1,10 @@
-//! A token's parts, and what can be wrong with one.
+//! JWT parsing, claim validation and authentication errors.
 
 use std::sync::Arc;
 
 use trireme_jwt::{Algorithm, Dialect, ParseError, Token, VerifyError};
 
-/// Why a request's tokens do not do, in the words that clients know from Envoy.
+/// The reason why JWT authentication failed. The messages match Envoy's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum JwtError {
     #[error("Jwt is missing")]
@@ -40,7 +40,7 @@ pub enum JwtError {
 }
 
 impl JwtError {
-    /// What the request is answered with.
+    /// Returns the HTTP status of the rejection.
     #[must_use]
     pub fn status(self) -> u16 {
         if self == JwtError::Audience { 403 } else { 401 }
@@ -71,7 +71,7 @@ impl From<VerifyError> for JwtError {
     }
 }
 
-/// Audiences that are addresses are the same without their scheme and last slash.
+/// Strips the `http://` or `https://` scheme and a trailing slash, which are ignored when audiences are compared.
 fn normalize_audience(audience: &str) -> &str {
     let rest = ["http://", "https://"]
         .iter()

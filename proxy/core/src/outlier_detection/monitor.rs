@@ -1,4 +1,4 @@
-//! What the detector knows of one host.
+//! Per-host state of outlier detection.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
@@ -7,7 +7,7 @@ use super::Reason;
 use crate::config::OutlierDetection;
 use crate::time::Nanos;
 
-/// Requests of one interval.
+/// Request counts for one sweep interval.
 #[derive(Debug, Default)]
 struct Bucket {
     total: AtomicU64,
@@ -22,7 +22,7 @@ impl Bucket {
         }
     }
 
-    /// Successes and total of the interval that ends.
+    /// Returns the success and total counts, and resets them for the next interval.
     fn take(&self) -> (u64, u64) {
         (
             self.success.swap(0, Ordering::Relaxed),
@@ -31,15 +31,16 @@ impl Bucket {
     }
 }
 
-/// What the detector knows of one host. Workers count; the detector, under its lock, ejects.
+/// The outlier detection state of one host. Workers update the counters, and the detector ejects the host while holding
+/// its lock.
 #[derive(Debug, Default)]
 pub struct Monitor {
     ejected: AtomicBool,
     ejected_at: AtomicU64,
-    /// When it returned last; zero where it never did.
+    /// Time of the last un-ejection, or zero if there was none.
     unejected_at: AtomicU64,
     jitter: AtomicU64,
-    /// How many base times the ejection lasts; falls again while the host stays in.
+    /// Multiplier for the base ejection time. It decreases again while the host is not ejected.
     backoff: AtomicU32,
     ejections: AtomicU32,
     consecutive_5xx: AtomicU32,
@@ -50,25 +51,25 @@ pub struct Monitor {
 }
 
 impl Monitor {
-    /// Whether the host is ejected.
+    /// Returns true if the host is ejected.
     #[must_use]
     pub fn is_ejected(&self) -> bool {
         self.ejected.load(Ordering::Relaxed)
     }
 
-    /// When it was ejected last.
+    /// Returns the time of the last ejection.
     #[must_use]
     pub fn ejected_at(&self) -> Nanos {
         Nanos(self.ejected_at.load(Ordering::Relaxed))
     }
 
-    /// How often it was ejected.
+    /// Returns how many times the host has been ejected.
     #[must_use]
     pub fn ejections(&self) -> u32 {
         self.ejections.load(Ordering::Relaxed)
     }
 
-    /// When its time is over: the first sweep from then on brings it back.
+    /// Returns when the ejection expires. The first sweep after that time un-ejects the host.
     #[must_use]
     pub fn ejection_expiry(&self, config: &OutlierDetection) -> Nanos {
         let multiplier = self.backoff.load(Ordering::Relaxed);
@@ -81,7 +82,7 @@ impl Monitor {
             .after(Duration::from_nanos(self.jitter.load(Ordering::Relaxed)))
     }
 
-    /// Takes over an ejection from the host that this one replaces at the same address.
+    /// Copies the ejection state from the host that this one replaces at the same address.
     pub(crate) fn inherit(&self, other: &Monitor) {
         let copy = |to: &AtomicU64, from: &AtomicU64| {
             to.store(from.load(Ordering::Relaxed), Ordering::Relaxed);
@@ -95,7 +96,7 @@ impl Monitor {
         self.ejected.store(other.is_ejected(), Ordering::Relaxed);
     }
 
-    /// Brings the host back because detection was switched off.
+    /// Un-ejects the host because outlier detection was disabled.
     pub(crate) fn release(&self) {
         if self.is_ejected() {
             self.ejected.store(false, Ordering::Relaxed);
@@ -108,7 +109,8 @@ impl Monitor {
         self.consecutive_gateway.store(0, Ordering::Relaxed);
     }
 
-    /// Counts a 5xx; the consecutive 5xx and gateway failures with it.
+    /// Records a 5xx response. Returns the updated counts of consecutive 5xx responses and consecutive gateway
+    /// failures.
     pub(super) fn external_failure(&self, gateway: bool) -> (u32, u32) {
         self.external.count(false);
         let gateway_failures = if gateway {
@@ -166,8 +168,8 @@ impl Monitor {
         self.ejected.store(false, Ordering::Relaxed);
     }
 
-    /// A sweep, at least an interval after the host's return, finds it in: the next ejection
-    /// lasts a base time less.
+    /// Decrements the ejection time multiplier. Sweeps call this for hosts that are not ejected, and it takes effect
+    /// once `interval` has passed since the last un-ejection.
     pub(super) fn decrease_backoff(&self, now: Nanos, interval: Duration) {
         let returned = Nanos(self.unejected_at.load(Ordering::Relaxed));
         if returned == Nanos::ZERO || now.since(returned) < interval {

@@ -1,4 +1,4 @@
-//! The sweep: returns, success rates, failure percentages.
+//! The periodic outlier detection sweep: un-ejects hosts and checks success rates and failure percentages.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use super::{Detector, EjectionEvent, Reason, State};
 use crate::time::Nanos;
 use crate::upstream::Host;
 
-/// A host's success rate in percent and its requests in the interval that ended.
+/// A host's success rate and request count in the last interval.
 struct Rate {
     host: Arc<Host>,
     success_percent: f64,
@@ -16,7 +16,8 @@ struct Rate {
 }
 
 impl Detector {
-    /// Sweeps if it is time; what changed. The next sweep is an interval after this one.
+    /// Runs a sweep if one is due, and returns the resulting ejections and un-ejections. The next sweep is due one
+    /// interval later.
     pub fn sweep(&self, now: Nanos, rng: &mut dyn RngCore) -> Vec<EjectionEvent> {
         let mut changes = Vec::new();
         let mut state = self.lock();
@@ -79,7 +80,7 @@ impl Detector {
         {
             return;
         }
-        // Only hosts in when the sweep began count; returns of this sweep count too.
+        // Only hosts that are not ejected are considered, including those that this sweep has just un-ejected.
         let with_volume = |volume: u32| -> Vec<&Rate> {
             rates
                 .iter()
@@ -129,7 +130,7 @@ fn rate(host: &Arc<Host>, (success, total): (u64, u64)) -> Option<Rate> {
     })
 }
 
-/// Mean − factor · standard deviation.
+/// Returns the success rate below which a host is an outlier: mean − `factor` × standard deviation.
 #[allow(clippy::cast_precision_loss)]
 fn success_threshold(rates: &[&Rate], factor: f64) -> f64 {
     let count = rates.len() as f64;

@@ -6,30 +6,30 @@ use super::Entries;
 use crate::config::{DescriptorEntry, LocalRateLimit, TokenBucket};
 use crate::time::Nanos;
 
-/// A bucket's level at a time.
+/// The number of tokens in a bucket at a point in time.
 #[derive(Clone, Copy, Debug)]
 struct Level {
     tokens: f64,
     at: Nanos,
 }
 
-/// The running state of a local rate limit: part of its configuration, so that a limit that
-/// stays keeps its tokens and one that changes begins anew, as in Envoy. Equal to any other: it
-/// says nothing about the configuration.
+/// The runtime state of a local rate limit. It is stored in the configuration so that, as in Envoy, an unchanged limit
+/// keeps its tokens and a changed one starts with full buckets. All values compare equal, so the state does not affect
+/// configuration equality.
 #[derive(Clone, Debug, Default)]
 pub struct LimitState(Arc<Mutex<State>>);
 
 #[derive(Debug, Default)]
 struct State {
     default: Option<Level>,
-    /// Of each configured descriptor, in the configuration's order.
+    /// The bucket of each configured descriptor, in configuration order.
     descriptors: Vec<Option<Level>>,
-    /// Of values that stand for a descriptor's wildcard.
+    /// The buckets for distinct values of wildcard descriptors.
     wildcards: Vec<(usize, Entries, Level)>,
 }
 
-/// Distinct values of wildcards that are remembered; Envoy's `max_dynamic_descriptors` default.
-/// The one used longest ago gives way.
+/// Maximum number of buckets for wildcard values (Envoy's default for `max_dynamic_descriptors`). The least recently
+/// used one is evicted.
 const MAX_DYNAMIC_DESCRIPTORS: usize = 20;
 
 impl PartialEq for LimitState {
@@ -38,28 +38,28 @@ impl PartialEq for LimitState {
     }
 }
 
-/// What a bucket says of itself in `x-ratelimit-*` headers.
+/// The state of a bucket, as reported in the `x-ratelimit-*` headers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BucketStatus {
-    /// The most it holds.
+    /// The capacity of the bucket.
     pub limit: u32,
-    /// What it holds, in whole tokens.
+    /// Number of whole tokens left.
     pub remaining: u64,
-    /// Seconds until a token is there.
+    /// Seconds until the next token is available.
     pub reset_secs: u64,
 }
 
-/// Whether a request may pass, and by which bucket.
+/// The result of a local rate limit check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LimitDecision {
-    /// Whether it may.
+    /// True if the request is within the limit.
     pub allowed: bool,
-    /// What the bucket that decided says.
+    /// The state of the bucket that determined the result.
     pub status: Option<BucketStatus>,
 }
 
 impl LimitState {
-    /// Takes a token for a request with `descriptors` from every bucket it falls under.
+    /// Consumes a token from every bucket that applies to a request with `descriptors`.
     #[must_use]
     pub fn take(
         &self,
@@ -81,7 +81,7 @@ impl LimitState {
                 Some((index, entries))
             })
             .collect();
-        // The slowest bucket first, so that fewer tokens are taken in vain.
+        // Check the bucket with the lowest fill rate first, so that rejected requests waste fewer tokens.
         matched.sort_by(|(one, _), (other, _)| {
             rate(&limit.descriptors[*one].bucket)
                 .total_cmp(&rate(&limit.descriptors[*other].bucket))
@@ -121,10 +121,11 @@ impl LimitState {
 }
 
 impl State {
-    /// The level of a descriptor's bucket; where it has a wildcard, of these entries' own.
+    /// Returns the bucket of a descriptor. A wildcard descriptor has a separate bucket for each distinct set of
+    /// entries.
     fn level(&mut self, limit: &LocalRateLimit, index: usize, entries: &Entries) -> &mut Level {
         let descriptor = &limit.descriptors[index];
-        // A bucket never used is full whenever it is asked: time zero does.
+        // An unused bucket is full at any time, so time zero works as its timestamp.
         let fresh = full(&descriptor.bucket, Nanos::ZERO);
         if descriptor
             .entries
@@ -152,7 +153,7 @@ impl State {
     }
 }
 
-/// Whether a request's entries are the descriptor's; an empty value stands for any.
+/// Returns true if a request's entries match a configured descriptor, in which an empty value matches any value.
 fn descriptor_matches(configured: &[DescriptorEntry], entries: &[DescriptorEntry]) -> bool {
     configured.len() == entries.len()
         && configured.iter().zip(entries).all(|(configured, entry)| {
@@ -168,7 +169,7 @@ fn full(bucket: &TokenBucket, now: Nanos) -> Level {
     }
 }
 
-/// Tokens a second.
+/// Returns the fill rate in tokens per second.
 fn rate(bucket: &TokenBucket) -> f64 {
     let interval = bucket.fill_interval.as_secs_f64();
     if interval > 0.0 {

@@ -1,4 +1,4 @@
-//! Descriptors that rate limit actions make of a request.
+//! Generates rate limit descriptors from a request and the configured actions.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
@@ -8,8 +8,8 @@ use crate::config::{DescriptorAction, DescriptorEntry, RateLimit};
 use crate::head::RequestHead;
 use crate::route::{MatchedRoute, matches_header, matches_query};
 
-/// The descriptors that a place's actions of `stage` make: the route's, and the virtual host's
-/// where the route has none or includes them.
+/// Returns the descriptors for the matched route's actions of `stage`. The virtual host's actions also apply if the
+/// route has none or sets `include_vh_rate_limits`.
 pub(crate) fn route_descriptors(
     matched_route: &MatchedRoute,
     stage: u32,
@@ -30,7 +30,7 @@ pub(crate) fn route_descriptors(
     all
 }
 
-/// The descriptors that actions make: one of each [`RateLimit`] whose actions all add an entry.
+/// Returns one descriptor for each [`RateLimit`] of `stage` whose actions all succeed.
 #[must_use]
 pub fn descriptors(
     limits: &[RateLimit],
@@ -59,9 +59,9 @@ pub fn descriptors(
 
 enum ActionResult {
     Entry(DescriptorEntry),
-    /// None, and the descriptor goes on without.
+    /// The action adds no entry, and the descriptor is generated without it.
     Skip,
-    /// None, and so no descriptor.
+    /// The action adds no entry, and no descriptor is generated.
     NoDescriptor,
 }
 

@@ -1,7 +1,8 @@
-//! Which of many policies can be for somebody at all.
+//! Prefix index that narrows down which RBAC policies can match a request.
 //!
-//! Most policies hold only where some text (the path, a name, a claim) has one of a few beginnings. Each is filed under
-//! those that it shares with the fewest others. The index only leaves out: what it names is still judged in full.
+//! Most policies match only if some attribute (the path, a principal, a claim) starts with one of a few prefixes. Each
+//! policy is indexed under the prefixes that it shares with the fewest other policies. The index only excludes
+//! policies: every candidate is still evaluated in full.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -13,37 +14,37 @@ use super::RbacContext;
 use crate::config::{AccessMatch, AccessPolicy, HeaderMatch, StringMatch, StringMatcher};
 use crate::metadata::ValueMatch;
 
-/// So many policies are judged sooner than looked up.
+/// Up to this many policies, evaluating all of them is faster than an index lookup.
 const MAX_UNINDEXED_POLICIES: usize = 4;
-/// What stands before the namespace in an identity.
+/// The segment that precedes the namespace in a SPIFFE ID.
 const NAMESPACE: &str = "ns/";
 
-/// A text of whoever asks.
+/// A string attribute of a request by which policies are indexed.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Attribute {
     Path,
     Header(Arc<str>),
     Principal,
-    /// A name from its namespace on.
+    /// The part of a principal name that starts with its namespace.
     Namespace,
     Metadata(Arc<str>, Vec<Arc<str>>),
 }
 
-/// A subject, and how it begins in lower case.
+/// An attribute and a lowercase prefix of its value.
 type IndexKey = (Attribute, String);
 
 #[derive(Clone, Debug, PartialEq)]
 struct Entry {
     prefix: String,
-    /// The longest other entry that this one begins with.
+    /// Index of the longest other entry that is a prefix of this one.
     parent: Option<usize>,
     policies: Vec<usize>,
 }
 
-/// Policies by their numbers.
+/// Maps attribute prefixes to policy positions.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Index {
-    /// Entries are sorted.
+    /// The entries for each attribute, sorted by prefix.
     entries: BTreeMap<Attribute, Vec<Entry>>,
     unindexed: Vec<usize>,
 }
@@ -83,7 +84,7 @@ impl Index {
         index
     }
 
-    /// The lowest number of which `holds` is true.
+    /// Returns the lowest position among the candidate policies for which `is_match` returns true.
     pub(super) fn first_match(
         &self,
         context: &RbacContext<'_>,
@@ -111,7 +112,8 @@ impl Index {
     }
 }
 
-/// The entries that a text begins with, the longest first. The last entry before the text begins with all of them.
+/// Returns the entries that are a prefix of `text`, longest first. All of them are prefixes of the last entry that
+/// sorts at or before `text`.
 fn matching_prefixes(entries: &[Entry], text: &str) -> impl Iterator<Item = usize> {
     let before = entries.partition_point(|entry| entry.prefix.as_str() <= text);
     std::iter::successors(before.checked_sub(1), move |at| entries[*at].parent)
@@ -156,7 +158,7 @@ fn for_each_string(value: &Value, each: &mut dyn FnMut(&str)) {
     }
 }
 
-/// How often policies name each clue.
+/// Number of times that the policies use each index key.
 #[derive(Default)]
 struct KeyCounts(BTreeMap<IndexKey, usize>);
 
@@ -172,7 +174,8 @@ impl KeyCounts {
         }
     }
 
-    /// Clues of which one is true wherever `wanted` holds; none if there are no such.
+    /// Returns index keys of which at least one matches whenever `condition` does, or `None` if the condition cannot be
+    /// indexed.
     fn of(&self, condition: &AccessMatch) -> Option<Vec<IndexKey>> {
         match condition {
             AccessMatch::All(all) => self.rarest(all.iter().filter_map(|it| self.of(it))),
@@ -191,7 +194,7 @@ impl KeyCounts {
     }
 }
 
-/// Of a single condition.
+/// Returns the index keys of a leaf condition, or `None` if it cannot be indexed.
 fn index_keys(condition: &AccessMatch) -> Option<Vec<IndexKey>> {
     let (attribute, texts) = match condition {
         AccessMatch::Path(matcher) => (Attribute::Path, vec![matcher_prefix(matcher)?]),
@@ -238,7 +241,7 @@ fn matcher_prefix(matcher: &StringMatcher) -> Option<&str> {
     }
 }
 
-/// What all begins with that an expression matches.
+/// Returns the literal prefix that all matches of a regular expression or path template share.
 fn literal_prefix(expression: &str) -> Option<&str> {
     let rest =
         expression.trim_start_matches(|it: char| it.is_ascii_alphanumeric() || "/-_".contains(it));

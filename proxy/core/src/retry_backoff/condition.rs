@@ -1,33 +1,33 @@
-//! Conditions of retries.
+//! Retry conditions (`retry_on`) and upstream reset reasons.
 
 use crate::config::RetryOn;
 use crate::headers::Headers;
 
-/// How a try broke before it was answered.
+/// The reason why an attempt failed without a complete response, like Envoy's `StreamResetReason`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ResetReason {
-    /// A breaker refused it: never retried.
+    /// A circuit breaker rejected the attempt. This is never retried.
     Overflow,
-    /// Connecting failed here.
+    /// The connection failed because of a local error.
     LocalConnectionFailure,
-    /// Connecting failed there.
+    /// The connection failed because of the remote host or the network.
     RemoteConnectionFailure,
-    /// Connecting took too long.
+    /// The connection attempt timed out.
     ConnectionTimeout,
-    /// The connection closed.
+    /// The connection was closed.
     ConnectionTermination,
     /// The host reset the stream.
     RemoteReset,
-    /// The host refused the stream.
+    /// The host reset the stream with REFUSED_STREAM.
     RemoteRefusedStream,
-    /// It was reset here: a timeout of the try.
+    /// The proxy reset the stream, for example after a per-try timeout.
     LocalReset,
-    /// The host's answer broke the protocol.
+    /// The response had a protocol error.
     ProtocolError,
 }
 
 impl ResetReason {
-    /// Envoy's words for it.
+    /// Returns Envoy's text for the reset reason.
     #[must_use]
     pub fn text(self) -> &'static str {
         match self {
@@ -43,7 +43,7 @@ impl ResetReason {
         }
     }
 
-    /// Whether no connection was had.
+    /// Returns true if no connection was established.
     #[must_use]
     pub fn is_connection_failure(self) -> bool {
         matches!(
@@ -60,8 +60,8 @@ macro_rules! conditions {
         impl RetryOn {
             $(#[doc = concat!("`", $text, "`")] pub const $name: RetryOn = RetryOn(1 << $bit);)*
 
-            /// Conditions of HTTP by Envoy's names, separated by commas; unknown ones count for
-            /// nothing, as in Envoy's request header.
+            /// Parses comma-separated HTTP retry conditions. Unknown names are ignored, as Envoy does for the request
+            /// header.
             #[must_use]
             pub fn parse_http(text: &str) -> RetryOn {
                 let mut all = RetryOn::default();
@@ -71,7 +71,7 @@ macro_rules! conditions {
                 all
             }
 
-            /// Conditions of gRPC by Envoy's names, separated by commas.
+            /// Parses comma-separated gRPC retry conditions.
             #[must_use]
             pub fn parse_grpc(text: &str) -> RetryOn {
                 let mut all = RetryOn::default();
@@ -113,13 +113,13 @@ conditions! {
 }
 
 impl RetryOn {
-    /// Conditions of either kind, as a route's `retry_on` mixes them.
+    /// Parses a mix of HTTP and gRPC conditions, as in a route's `retry_on`.
     #[must_use]
     pub fn parse_any(text: &str) -> RetryOn {
         RetryOn(RetryOn::parse_http(text).0 | RetryOn::parse_grpc(text).0)
     }
 
-    /// Whether every one of `other` is among these.
+    /// Returns true if all conditions of `other` are set.
     #[must_use]
     pub fn contains(self, other: RetryOn) -> bool {
         self.0 & other.0 == other.0
@@ -160,7 +160,7 @@ impl RetryOn {
     }
 }
 
-/// `grpc-status` of headers or trailers.
+/// Returns the `grpc-status` of headers or trailers.
 pub(crate) fn grpc_status(headers: &Headers) -> Option<u64> {
     headers
         .get("grpc-status")
@@ -168,7 +168,7 @@ pub(crate) fn grpc_status(headers: &Headers) -> Option<u64> {
         .and_then(crate::text::parse_number)
 }
 
-/// The HTTP status that a gRPC status counts as in outlier detection.
+/// Returns the HTTP status that a gRPC status counts as in outlier detection.
 #[must_use]
 pub fn grpc_to_http(status: u64) -> u16 {
     match status {

@@ -1,4 +1,4 @@
-//! Matchers in words: what a request would have to be.
+//! Human-readable descriptions of matchers, for route explanations.
 
 use std::fmt;
 
@@ -6,7 +6,7 @@ use crate::config::{
     HeaderMatch, HeaderMatcher, PathMatch, QueryMatch, StringMatch, StringMatcher,
 };
 
-/// What a string must do, after "must".
+/// Describes a string matcher as a phrase that follows "must".
 fn string(matcher: &StringMatcher) -> String {
     let case = if matcher.ignore_case {
         " (case-insensitive)"
@@ -26,7 +26,7 @@ fn presence(present: bool) -> String {
     if present { "be present" } else { "be absent" }.to_owned()
 }
 
-/// What a path must do.
+/// Describes a path matcher as a phrase that follows "must".
 pub fn path(matcher: &PathMatch) -> String {
     match matcher {
         PathMatch::Prefix(text) => format!("begin with {text:?}"),
@@ -39,7 +39,7 @@ pub fn path(matcher: &PathMatch) -> String {
     }
 }
 
-/// What a header must do, or must not.
+/// Describes a header matcher, which may be inverted, as a phrase that follows "must".
 pub fn header(matcher: &HeaderMatcher) -> String {
     let description = match &matcher.matcher {
         HeaderMatch::Present(present) => presence(*present),
@@ -49,7 +49,7 @@ pub fn header(matcher: &HeaderMatcher) -> String {
     format!("{}{description}", if matcher.invert { "not " } else { "" })
 }
 
-/// What a query parameter must do.
+/// Describes a query parameter matcher as a phrase that follows "must".
 pub fn query(matcher: &QueryMatch) -> String {
     match matcher {
         QueryMatch::Present(present) => presence(*present),
@@ -57,7 +57,7 @@ pub fn query(matcher: &QueryMatch) -> String {
     }
 }
 
-/// A value that may be missing.
+/// Displays a value in quotes, or `absent` if it is missing.
 pub struct Value<'a>(pub Option<&'a str>);
 
 impl fmt::Display for Value<'_> {

@@ -1,4 +1,4 @@
-//! Virtual hosts by domain.
+//! Looks up virtual hosts by domain.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,14 +6,14 @@ use std::sync::Arc;
 use crate::config::{ConfigError, RouteParts};
 use crate::name_index::NameIndex;
 
-/// The index of a route configuration's domains. The most specific domain wins, as in Envoy:
-/// exact, then the longest `*.suffix`, then the longest `prefix.*`, then `*`. Case does not count.
+/// A case-insensitive index of a route configuration's domains. As in Envoy, the most specific domain wins: an exact
+/// match, then the longest `*.suffix`, then the longest `prefix.*`, then `*`.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Domains {
     exact: NameIndex,
     /// The virtual host of each exact name.
     exact_hosts: Vec<u32>,
-    /// By length, longest first; the text without its star.
+    /// Wildcard domains without their `*`, grouped by length, longest first.
     suffixes: Vec<(usize, BTreeMap<Arc<str>, u32>)>,
     prefixes: Vec<(usize, BTreeMap<Arc<str>, u32>)>,
     any: Option<u32>,
@@ -62,7 +62,7 @@ impl Domains {
         Ok(domains)
     }
 
-    /// The index of the virtual host for `authority` (already without what is ignored).
+    /// Returns the index of the virtual host for `authority`. The caller removes the port if it is to be ignored.
     #[must_use]
     pub fn find(&self, authority: &str) -> Option<usize> {
         let lowered;
@@ -76,7 +76,7 @@ impl Domains {
             return Some(self.exact_hosts[position] as usize);
         }
         for (length, table) in &self.suffixes {
-            // At least one letter must stand for the star.
+            // The wildcard must match at least one character.
             if host.len() > *length
                 && let Some(end) = host.get(host.len() - length..)
                 && let Some(index) = table.get(end)

@@ -1,4 +1,4 @@
-//! Whether a request matches.
+//! Evaluation of string, header, query, path and route matchers.
 
 use std::borrow::Cow;
 
@@ -11,7 +11,7 @@ use crate::config::{
 use crate::head::RequestHead;
 use crate::headers::Headers;
 
-/// Whether `text` is as the matcher says.
+/// Returns true if `text` matches.
 #[must_use]
 pub fn matches_string(matcher: &StringMatcher, text: &str) -> bool {
     let ignore_case = matcher.ignore_case;
@@ -35,8 +35,8 @@ pub fn matches_string(matcher: &StringMatcher, text: &str) -> bool {
     }
 }
 
-/// Whether the request's header is as the matcher says: of several values one is enough. An
-/// absent header matches nothing, not even turned around, unless it counts as empty.
+/// Returns true if any value of a request header matches. Except for presence checks, an absent header never matches,
+/// even with `invert`, unless `treat_missing_as_empty` is set.
 #[must_use]
 pub fn matches_header(matcher: &HeaderMatcher, head: &RequestHead) -> bool {
     match &matcher.key {
@@ -48,12 +48,12 @@ pub fn matches_header(matcher: &HeaderMatcher, head: &RequestHead) -> bool {
     }
 }
 
-/// The same for the headers of a response.
+/// Evaluates a header matcher against a header list, such as that of a response.
 pub(crate) fn matches_values(matcher: &HeaderMatcher, headers: &Headers, key: &HeaderName) -> bool {
     matches_any(matcher, crate::head::values(headers, key))
 }
 
-/// The same for values that were looked up elsewhere.
+/// Evaluates a header matcher against values that the caller has looked up.
 pub(crate) fn matches_any<'a>(
     matcher: &HeaderMatcher,
     mut values: impl Iterator<Item = Cow<'a, str>>,
@@ -79,7 +79,7 @@ fn matches_one(matcher: &HeaderMatcher, value: &str) -> bool {
     }
 }
 
-/// Whether the query's first such parameter is as the matcher says.
+/// Returns true if the first value of the query parameter matches.
 #[must_use]
 pub fn matches_query(matcher: &QueryMatcher, query: Option<&str>) -> bool {
     let value = query.and_then(|query| first_parameter(query, &matcher.name));
@@ -89,7 +89,7 @@ pub fn matches_query(matcher: &QueryMatcher, query: Option<&str>) -> bool {
     }
 }
 
-/// The first value of a query parameter, as it is written.
+/// Returns the first value of a query parameter, without percent-decoding it.
 pub(crate) fn first_parameter<'a>(query: &'a str, name: &str) -> Option<&'a str> {
     query.split('&').find_map(|pair| {
         let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
@@ -97,11 +97,11 @@ pub(crate) fn first_parameter<'a>(query: &'a str, name: &str) -> Option<&'a str>
     })
 }
 
-/// Whether the request's path is as the match says.
+/// Returns true if the request's path matches.
 pub(crate) fn matches_path(path: &PathMatch, case_sensitive: bool, head: &RequestHead) -> bool {
     let ignore_case = !case_sensitive;
     let text = head.path.path();
-    // A CONNECT request has no path that any other match could look at.
+    // A CONNECT request has no path, so only the CONNECT matcher applies.
     if head.method == http::Method::CONNECT {
         return matches!(path, PathMatch::Connect);
     }
@@ -117,7 +117,8 @@ pub(crate) fn matches_path(path: &PathMatch, case_sensitive: bool, head: &Reques
     }
 }
 
-/// Whether the request matches, its metadata aside; `draw` is the request's number.
+/// Returns true if the request meets all criteria of a route except for its metadata matchers. `random_value` is the
+/// request's random value.
 #[must_use]
 pub fn matches_route(matches: &RouteMatch, head: &RequestHead, random_value: u64) -> bool {
     matches_path(&matches.path, matches.case_sensitive, head)
@@ -148,7 +149,8 @@ fn starts_with(text: &str, prefix: &str, ignore_case: bool) -> bool {
         text.get(..prefix.len())
             .is_some_and(|start| start.eq_ignore_ascii_case(prefix))
     } else {
-        // Routes of one host mostly begin alike and end otherwise: that tells them apart without a call.
+        // Prefixes in one virtual host usually differ at the end, so comparing the last byte first avoids most `memcmp`
+        // calls.
         let (text, prefix) = (text.as_bytes(), prefix.as_bytes());
         text.get(..prefix.len())
             .is_some_and(|start| start.last() == prefix.last() && start == prefix)

@@ -1,4 +1,4 @@
-//! The place a request takes in a route configuration.
+//! Route lookup, and the effective settings of the matched route.
 
 use std::sync::Arc;
 
@@ -12,31 +12,31 @@ use crate::head::RequestHead;
 use crate::metadata::Metadata;
 use crate::rewrite;
 
-/// What came of the search for a route.
+/// The result of a route lookup.
 #[derive(Clone, Debug)]
 pub enum Lookup {
-    /// No virtual host has the authority.
+    /// No virtual host matches the authority.
     NoVirtualHost,
-    /// The virtual host has no route for the request.
+    /// The virtual host at this index has no matching route.
     NoRoute(u32),
-    /// The virtual host wants TLS: redirect to https.
+    /// The virtual host at this index requires TLS, so the request is redirected to HTTPS.
     NeedsTls(u32),
-    /// This one.
+    /// A route matched.
     Found(MatchedRoute),
 }
 
-/// A route in its configuration, and the cluster chosen of several.
+/// A matched route within its route configuration, and the selected weighted cluster, if any.
 #[derive(Clone, Debug)]
 pub struct MatchedRoute {
-    /// The configuration.
+    /// The route configuration that contains the route.
     pub configuration: Arc<RouteConfiguration>,
     host: u32,
     route: u32,
     weighted: Option<u32>,
 }
 
-/// Looks for the request's route. `draw` is the request's number, `internal` whether the client
-/// counts as internal.
+/// Finds the route for a request. `random_value` is the request's random value, and `internal` is true for an internal
+/// client.
 #[must_use]
 pub fn find(
     configuration: &Arc<RouteConfiguration>,
@@ -53,7 +53,7 @@ pub fn find(
     )
 }
 
-/// The same, once filters have found out something about the request.
+/// Finds the route for a request, taking into account the dynamic metadata that filters have set.
 #[must_use]
 pub fn find_with(
     configuration: &Arc<RouteConfiguration>,
@@ -71,7 +71,7 @@ pub fn find_with(
     let Some(host) = configuration.domains().find(authority) else {
         return Lookup::NoVirtualHost;
     };
-    // An index of this configuration's virtual hosts.
+    // The index is valid, because it comes from this configuration's domain index.
     let virtual_host = &configuration.virtual_hosts[host];
     let host = u32::try_from(host).unwrap_or(u32::MAX);
     let requires_tls = match virtual_host.require_tls {
@@ -112,7 +112,7 @@ pub fn find_with(
     })
 }
 
-/// The index of the cluster that `draw` falls on.
+/// Returns the index of the weighted cluster that `random_value` selects.
 #[must_use]
 pub fn choose_weighted(clusters: &[WeightedCluster], random_value: u64) -> Option<u32> {
     let total: u64 = clusters
@@ -131,7 +131,7 @@ pub fn choose_weighted(clusters: &[WeightedCluster], random_value: u64) -> Optio
     u32::try_from(index).ok()
 }
 
-/// The scheme that counts is the client's: `x-forwarded-proto` where a trusted proxy set it.
+/// Returns true if the client used HTTPS, according to `x-forwarded-proto` if a trusted proxy set it.
 fn is_https(head: &RequestHead) -> bool {
     match head.first("x-forwarded-proto") {
         Some(scheme) => scheme.eq_ignore_ascii_case("https"),
@@ -139,7 +139,7 @@ fn is_https(head: &RequestHead) -> bool {
     }
 }
 
-/// An authority without its port.
+/// Returns an authority without its port.
 pub(crate) fn without_port(authority: &str) -> &str {
     let end = match authority.rfind(']') {
         Some(bracket) => bracket + 1,
@@ -152,19 +152,19 @@ pub(crate) fn without_port(authority: &str) -> &str {
 }
 
 impl MatchedRoute {
-    /// The virtual host.
+    /// Returns the matched virtual host.
     #[must_use]
     pub fn virtual_host(&self) -> &VirtualHost {
         &self.configuration.virtual_hosts[self.host as usize]
     }
 
-    /// The route.
+    /// Returns the matched route.
     #[must_use]
     pub fn route(&self) -> &Arc<Route> {
         &self.virtual_host().routes[self.route as usize]
     }
 
-    /// The forwarding action, where it is one.
+    /// Returns the route's action if it forwards to a cluster.
     #[must_use]
     pub fn forward(&self) -> Option<&RouteForward> {
         match &self.route().action {
@@ -173,7 +173,7 @@ impl MatchedRoute {
         }
     }
 
-    /// The cluster chosen of several.
+    /// Returns the selected weighted cluster, if any.
     #[must_use]
     pub fn weighted(&self) -> Option<&WeightedCluster> {
         match &self.forward()?.cluster {
@@ -182,8 +182,7 @@ impl MatchedRoute {
         }
     }
 
-    /// The name of the cluster the request goes to; none where a header should name it and does
-    /// not.
+    /// Returns the name of the upstream cluster, or `None` if the header that should name it is missing.
     #[must_use]
     pub fn cluster<'a>(&'a self, head: &'a RequestHead) -> Option<&'a str> {
         let by_header =
@@ -201,7 +200,7 @@ impl MatchedRoute {
         }
     }
 
-    /// Gives a request the authority and path with which it is forwarded, for explanations.
+    /// Applies the route's host and path rewrites to a request, for route explanations.
     pub fn rewrite(&self, head: &mut RequestHead) {
         if let Some(forward) = self.forward() {
             rewrite::rewrite_authority(self, head, false);
@@ -209,7 +208,7 @@ impl MatchedRoute {
         }
     }
 
-    /// Labels that hosts must have: the action's and the weighted cluster's, sorted by key.
+    /// Returns the subset labels of the route action and the weighted cluster, sorted by key.
     #[must_use]
     pub fn labels(&self) -> Vec<(Arc<str>, Arc<str>)> {
         let Some(forward) = self.forward() else {
@@ -230,7 +229,7 @@ impl MatchedRoute {
         labels
     }
 
-    /// The object that caused the route, else the one that caused the virtual host.
+    /// Returns the resource from which the route was generated, or else that of the virtual host.
     #[must_use]
     pub fn origin(&self) -> Option<&Origin> {
         self.route()
@@ -239,7 +238,7 @@ impl MatchedRoute {
             .or(self.virtual_host().origin.as_ref())
     }
 
-    /// The retry policy: the route's, else the virtual host's.
+    /// Returns the retry policy of the route, or else that of the virtual host.
     #[must_use]
     pub fn retry_policy(&self) -> Option<&Arc<RetryPolicy>> {
         self.forward()?
@@ -248,7 +247,7 @@ impl MatchedRoute {
             .or(self.virtual_host().retry_policy.as_ref())
     }
 
-    /// Mirrors of the most specific level that has any.
+    /// Returns the mirroring policies of the most specific level that has any.
     #[must_use]
     pub fn mirrors(&self) -> &[Mirror] {
         let own = self.forward().map_or(&[][..], |forward| &forward.mirrors);
@@ -262,7 +261,7 @@ impl MatchedRoute {
         .unwrap_or(&[])
     }
 
-    /// Filter settings, the most specific level first.
+    /// Returns the filter overrides, from the most to the least specific level.
     pub fn overrides(&self) -> impl Iterator<Item = &FilterOverrides> {
         self.weighted()
             .map(|weighted| &weighted.filters)
@@ -274,21 +273,21 @@ impl MatchedRoute {
             ])
     }
 
-    /// The fault settings of the most specific level that has any.
+    /// Returns the most specific fault injection override.
     #[must_use]
     pub fn fault(&self) -> Option<&Arc<FaultPolicy>> {
         self.overrides().find_map(|level| level.fault.as_ref())
     }
 
-    /// The local rate limit of the most specific level that has any.
+    /// Returns the most specific local rate limit override.
     #[must_use]
     pub fn local_rate_limit(&self) -> Option<&Arc<LocalRateLimit>> {
         self.overrides()
             .find_map(|level| level.local_rate_limit.as_ref())
     }
 
-    /// CORS policies, the most specific first: the filter's, else those in route and virtual
-    /// host.
+    /// Returns the CORS policies, most specific first: the filter overrides, or else the deprecated `cors` fields of
+    /// the route and virtual host.
     #[must_use]
     pub fn cors(&self) -> Vec<&Arc<CorsPolicy>> {
         let by_filter: Vec<_> = self
@@ -305,14 +304,14 @@ impl MatchedRoute {
             .collect()
     }
 
-    /// Whether a filter is switched off here.
+    /// Returns true if the named filter is disabled for this route.
     #[must_use]
     pub fn disables(&self, filter: &str) -> bool {
         self.overrides()
             .any(|level| level.disabled.iter().any(|name| &**name == filter))
     }
 
-    /// Header changes in the order in which they apply.
+    /// Returns the header changes in the order in which they apply.
     pub fn header_changes(&self) -> impl Iterator<Item = &HeaderChanges> {
         let mut levels = [
             self.weighted().map(|weighted| &weighted.headers),

@@ -1,4 +1,4 @@
-//! The search for a route, told step by step.
+//! Explains a route lookup step by step.
 
 use std::sync::Arc;
 
@@ -9,21 +9,21 @@ use crate::config::{Origin, Route, RouteAction, RouteConfiguration, RouteMatch};
 use crate::head::RequestHead;
 use crate::metadata::Metadata;
 
-/// How a route was found, for people.
+/// A human-readable explanation of a route lookup.
 #[derive(Clone, Debug, Default)]
 pub struct Trace {
-    /// What was looked at, in order.
+    /// The steps of the lookup, in order.
     pub steps: Vec<TraceStep>,
 }
 
-/// One thing that was looked at.
+/// One virtual host or route that the lookup examined.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TraceStep {
-    /// What: `virtual host reviews:9080`, `route 2 (canary)`.
+    /// The examined item, such as `virtual host reviews:9080` or `route 2 (canary)`.
     pub subject: String,
-    /// What came of it.
+    /// The result of examining it.
     pub result: String,
-    /// The object behind it.
+    /// The resource from which the item was generated.
     pub origin: Option<Origin>,
 }
 
@@ -38,7 +38,7 @@ impl Trace {
     }
 }
 
-/// Looks for the request's route as [`super::find`] does, and tells how.
+/// Finds the route for a request like [`super::find`], and also returns an explanation.
 #[must_use]
 pub fn explain(
     configuration: &Arc<RouteConfiguration>,
@@ -55,7 +55,7 @@ pub fn explain(
     )
 }
 
-/// The same, once filters have found out something about the request.
+/// Finds and explains the route for a request, taking into account the dynamic metadata that filters have set.
 #[must_use]
 pub fn explain_with(
     configuration: &Arc<RouteConfiguration>,
@@ -146,7 +146,7 @@ fn matched(route: &Route, lookup: &Lookup, head: &RequestHead) -> String {
     }
 }
 
-/// Why the request does not match; none where it does.
+/// Returns the reason why a request does not match a route, or `None` if it matches.
 fn mismatch(
     matches: &RouteMatch,
     head: &RequestHead,

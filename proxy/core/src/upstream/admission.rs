@@ -1,5 +1,5 @@
-//! What a connection pool may do: the rules of Envoy's pools under a cluster's limits. The pool
-//! itself (sockets, idle lists) is the driver's.
+//! Connection pool admission: the rules that Envoy's pools apply under a cluster's circuit breakers. The pool itself,
+//! with its sockets and idle lists, belongs to the runtime.
 
 use std::sync::Arc;
 
@@ -10,31 +10,31 @@ use crate::circuit_breaker::{Permit, Resource};
 use crate::config::Priority;
 use crate::planted;
 
-/// What a pool (one host, priority and protocol) has now.
+/// The current state of a connection pool. There is one pool per host, priority and protocol.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PoolView {
-    /// Whether a connection can take a stream at once.
+    /// Whether a connection can accept a stream immediately.
     pub ready: bool,
-    /// Streams that the connections being opened will take (1 each for HTTP/1).
+    /// Number of streams that the connections being opened will accept (1 each for HTTP/1).
     pub connecting_capacity: u32,
-    /// Requests waiting.
+    /// Number of pending requests.
     pub pending: u32,
-    /// Connections, open or opening.
+    /// Number of connections that are open or being opened.
     pub connections: u32,
 }
 
-/// What becomes of a request that comes to a pool.
+/// The admission decision for a request at a connection pool.
 #[derive(Debug)]
 pub enum Admission {
-    /// It takes a stream of a ready connection.
+    /// The request gets a stream on a ready connection.
     Attach(Lease),
-    /// It waits; a connection is to be opened where there is one.
+    /// The request is queued. If a connection permit is included, the pool must open a connection.
     Wait(PendingPermit, Option<ConnectionPermit>),
-    /// A limit refuses it: report an overflow.
+    /// A circuit breaker rejects the request, and the caller must report an overflow.
     Overflow,
 }
 
-/// A request's place on a connection: held until the attempt is over.
+/// An active request's circuit breaker slot, held until the attempt ends.
 #[derive(Debug)]
 #[must_use]
 pub struct Lease {
@@ -42,20 +42,20 @@ pub struct Lease {
     _active: ActiveRequest,
 }
 
-/// A request's place among the waiting; dropped when it gets a connection or fails.
+/// A pending request's circuit breaker slot, dropped when the request gets a connection or fails.
 #[derive(Debug)]
 #[must_use]
 pub struct PendingPermit(Permit);
 
 impl PendingPermit {
-    /// Gives the place back because the request was cancelled.
+    /// Releases the slot because the request was cancelled.
     pub fn cancel(self, cluster: &ClusterState) {
         ClusterStats::inc(&cluster.stats.upstream_rq_cancelled);
         self.0.cancel();
     }
 }
 
-/// A connection's place under the limits: held until it is closed.
+/// A connection's circuit breaker slot, held until the connection is closed.
 #[derive(Debug)]
 #[must_use]
 pub struct ConnectionPermit {
@@ -63,7 +63,7 @@ pub struct ConnectionPermit {
     _host: OpenConnection,
 }
 
-/// Decides about a request that comes to a pool.
+/// Decides whether a request is attached to a connection, queued or rejected.
 pub fn admit(
     cluster: &ClusterState,
     host: &Arc<Host>,
@@ -91,7 +91,7 @@ pub fn admit(
     )
 }
 
-/// A stream on a connection that can take one; none where the limit of requests refuses.
+/// Acquires a lease for a stream on a ready connection. Returns `None` if `max_requests` is reached.
 #[must_use]
 pub fn attach(cluster: &ClusterState, host: &Arc<Host>, priority: Priority) -> Option<Lease> {
     let Some(request) = cluster.breaker.try_acquire(priority, Resource::Requests) else {
@@ -105,9 +105,9 @@ pub fn attach(cluster: &ClusterState, host: &Arc<Host>, priority: Priority) -> O
     })
 }
 
-/// Whether the pool opens a connection for those that wait: where those being opened do not
-/// suffice and the limits allow. A pool without any connection always may, or its requests would
-/// wait for nothing.
+/// Returns a permit if the pool should open a connection: the connections being opened do not cover the pending
+/// requests, and the limits allow another. A pool without connections may always open one, because its requests would
+/// otherwise wait forever.
 #[must_use]
 pub fn connect(
     cluster: &ClusterState,

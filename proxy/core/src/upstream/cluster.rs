@@ -1,4 +1,4 @@
-//! One cluster as it runs.
+//! Runtime state of one cluster.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -17,32 +17,32 @@ use crate::outlier_detection::{Detector, EjectionEvent, Outcome};
 use crate::planted;
 use crate::time::Nanos;
 
-/// Hosts by original destination that a cluster remembers; past this, those without requests
-/// are forgotten first (Envoy forgets those not used within its clean-up interval).
+/// Maximum number of cached hosts in an original destination cluster. At the limit, idle hosts are evicted. (Envoy
+/// evicts hosts that were not used within its cleanup interval.)
 const MAX_ORIGINAL_DESTINATIONS: usize = 4096;
 
-/// One cluster as it runs. A new version of its configuration or endpoints makes a new state that
-/// shares hosts, counts, statistics and detector with the one before.
+/// The runtime state of one cluster. A configuration or endpoint update creates a new state that shares hosts, circuit
+/// breaker counts, statistics and the outlier detector with the previous one.
 #[derive(Debug)]
 pub struct ClusterState {
-    /// The configuration.
+    /// The cluster configuration.
     pub config: Arc<Cluster>,
-    /// The limits.
+    /// The circuit breaker.
     pub breaker: CircuitBreaker,
-    /// Counters.
+    /// The cluster statistics.
     pub stats: Arc<ClusterStats>,
-    /// Hosts by priority and place.
+    /// The hosts, grouped by priority and locality.
     pub members: Arc<HostSet>,
     endpoints: Option<Arc<Endpoints>>,
     balancer: Subsets,
     detector: Option<Arc<Detector>>,
-    /// Rises with every change of a host's health.
+    /// Incremented whenever the health of a host changes.
     generation: Arc<AtomicU64>,
     destinations: Arc<Mutex<BTreeMap<SocketAddr, Arc<Host>>>>,
 }
 
 impl ClusterState {
-    /// The state of `config` with `endpoints`, taking over what it can from `before`.
+    /// Creates the state for `config` and `endpoints`, reusing what it can from `previous`.
     #[must_use]
     pub fn new(
         config: Arc<Cluster>,
@@ -63,8 +63,7 @@ impl ClusterState {
                 previous.map(|previous| &*previous.members),
                 now,
             )),
-            // Endpoints not (yet) known: what was known goes on, as in Envoy until a new
-            // cluster is warm.
+            // The endpoints are not known yet. Keep the previous hosts, as Envoy does while a cluster is warming.
             (None, Some(previous)) if previous.config.kind == config.kind => {
                 previous.members.clone()
             }
@@ -82,7 +81,7 @@ impl ClusterState {
             }
         });
         if detector.is_none() {
-            // Nobody would ever bring them back.
+            // Without a detector, ejected hosts would never be un-ejected.
             members.iter().for_each(|host| host.monitor.release());
         }
         let counts: Arc<Counts> =
@@ -101,19 +100,19 @@ impl ClusterState {
         }
     }
 
-    /// The configured endpoints that it runs with.
+    /// Returns the endpoint assignment from which the hosts were built.
     #[must_use]
     pub fn endpoints(&self) -> Option<&Arc<Endpoints>> {
         self.endpoints.as_ref()
     }
 
-    /// The outlier detector; none where detection is off.
+    /// Returns the outlier detector, or `None` if outlier detection is disabled.
     #[must_use]
     pub fn detector(&self) -> Option<&Arc<Detector>> {
         self.detector.as_ref()
     }
 
-    /// Chooses a host; none where there is none to choose.
+    /// Selects a host, or returns `None` if none is available.
     pub fn choose(
         &self,
         context: &LbContext<'_>,
@@ -132,7 +131,7 @@ impl ClusterState {
         host
     }
 
-    /// Tells the detector what happened; what it did.
+    /// Reports a result to the outlier detector, and returns the ejection that it caused, if any.
     pub fn report(
         &self,
         host: &Arc<Host>,
@@ -143,7 +142,7 @@ impl ClusterState {
         self.detector.as_ref()?.report(host, outcome, now, rng)
     }
 
-    /// The host of a connection's original destination, made where it is new.
+    /// Returns the host for an original destination, creating it if necessary.
     fn destination(&self, address: SocketAddr, now: Nanos) -> Option<Arc<Host>> {
         let address = match self.config.original_dst_port {
             Some(port) => SocketAddr::new(address.ip(), port),

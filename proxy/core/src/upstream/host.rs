@@ -1,5 +1,4 @@
-//! One host of a cluster, shared by every worker and every version of the configuration in which
-//! it occurs.
+//! An upstream host, shared by all workers and by all configuration versions that contain it.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -12,21 +11,21 @@ use crate::time::Nanos;
 /// One host of a cluster.
 #[derive(Debug)]
 pub struct Host {
-    /// Its address.
+    /// The address of the host.
     pub address: SocketAddr,
-    /// Its name, for host rewriting; none where it has none.
+    /// The hostname for automatic host rewriting, if any.
     pub hostname: Option<Arc<str>>,
-    /// Its labels.
+    /// The endpoint labels.
     pub labels: Arc<Labels>,
-    /// Its place.
+    /// The locality of the host.
     pub locality: Arc<Locality>,
-    /// Its priority.
+    /// The priority level of the host.
     pub priority: u32,
-    /// When it came, for slow start.
+    /// When the host was added, for slow start.
     pub created: Nanos,
-    /// What outlier detection knows of it.
+    /// The outlier detection state.
     pub monitor: Monitor,
-    /// Requests, answered and failed since it came.
+    /// Request counters since the host was added.
     pub totals: HostTotals,
     weight: AtomicU32,
     health: AtomicU8,
@@ -35,21 +34,21 @@ pub struct Host {
     connections: AtomicU32,
 }
 
-/// Counters of a host.
+/// The request counters of a host.
 #[derive(Debug, Default)]
 pub struct HostTotals {
-    /// Requests sent.
+    /// Number of requests sent.
     pub requests: AtomicU64,
-    /// Answers below 500.
+    /// Number of responses with a status below 500.
     pub successes: AtomicU64,
-    /// Answers from 500, resets, failures to connect.
+    /// Number of 5xx responses, resets and connection failures.
     pub errors: AtomicU64,
-    /// Timeouts.
+    /// Number of timeouts.
     pub timeouts: AtomicU64,
 }
 
 impl Host {
-    /// The host of an endpoint; none where the endpoint is a name not resolved.
+    /// Creates the host for an endpoint. Returns `None` if the endpoint is an unresolved hostname.
     #[must_use]
     pub fn new(
         endpoint: &Endpoint,
@@ -74,37 +73,38 @@ impl Host {
         })
     }
 
-    /// Its weight, at least 1.
+    /// Returns the load balancing weight, which is at least 1.
     #[must_use]
     pub fn weight(&self) -> u32 {
         self.weight.load(Ordering::Relaxed)
     }
 
-    /// Requests under way.
+    /// Returns the number of active requests.
     #[must_use]
     pub fn active(&self) -> u64 {
         self.active.load(Ordering::Relaxed)
     }
 
-    /// Connections that are open or opening.
+    /// Returns the number of connections that are open or being opened.
     #[must_use]
     pub fn connections(&self) -> u32 {
         self.connections.load(Ordering::Relaxed)
     }
 
-    /// Whether outlier detection has it out of the way.
+    /// Returns true if outlier detection has ejected the host.
     #[must_use]
     pub fn is_ejected(&self) -> bool {
         self.monitor.is_ejected()
     }
 
-    /// Whether the configuration has it no more: finish what is under way, begin nothing.
+    /// Returns true if the host was removed from the configuration. Active requests may finish, but no new ones may
+    /// start.
     #[must_use]
     pub fn is_removed(&self) -> bool {
         self.removed.load(Ordering::Relaxed)
     }
 
-    /// What the control plane says.
+    /// Returns the health status that the control plane reported.
     #[must_use]
     pub fn configured_health(&self) -> EndpointHealth {
         match self.health.load(Ordering::Relaxed) {
@@ -116,25 +116,25 @@ impl Host {
         }
     }
 
-    /// Whether it takes traffic as a healthy host.
+    /// Returns true if the host is healthy and not ejected.
     #[must_use]
     pub fn is_healthy(&self) -> bool {
         !self.is_ejected() && self.configured_health() == EndpointHealth::Healthy
     }
 
-    /// Whether it takes traffic as a degraded host.
+    /// Returns true if the host is degraded and not ejected.
     #[must_use]
     pub fn is_degraded(&self) -> bool {
         !self.is_ejected() && self.configured_health() == EndpointHealth::Degraded
     }
 
-    /// Takes over what may change without the host becoming another.
+    /// Updates the weight and health, which can change without replacing the host.
     pub(super) fn refresh(&self, endpoint: &Endpoint) {
         self.weight.store(endpoint.weight.max(1), Ordering::Relaxed);
         self.health.store(endpoint.health as u8, Ordering::Relaxed);
     }
 
-    /// Whether `endpoint` is this host, only its weight or health may differ.
+    /// Returns true if `endpoint` describes this host, apart from its weight and health.
     pub(super) fn matches_endpoint(
         &self,
         endpoint: &Endpoint,
@@ -152,13 +152,13 @@ impl Host {
     }
 }
 
-/// A request under way to a host; dropped, it is over.
+/// A guard that counts as one active request to a host until it is dropped.
 #[derive(Debug)]
 #[must_use]
 pub struct ActiveRequest(Arc<Host>);
 
 impl ActiveRequest {
-    /// Counts a request to `host`.
+    /// Registers an active request to `host`.
     pub fn new(host: &Arc<Host>) -> ActiveRequest {
         host.active.fetch_add(1, Ordering::Relaxed);
         host.totals.requests.fetch_add(1, Ordering::Relaxed);
@@ -172,13 +172,13 @@ impl Drop for ActiveRequest {
     }
 }
 
-/// A connection to a host; dropped, it is closed.
+/// A guard that counts as one connection to a host until it is dropped.
 #[derive(Debug)]
 #[must_use]
 pub struct OpenConnection(Arc<Host>);
 
 impl OpenConnection {
-    /// Counts a connection to `host`; none where it may have only `max` and has them.
+    /// Registers a connection to `host`. Returns `None` if the host already has `max` connections.
     pub fn new(host: &Arc<Host>, max: Option<u32>) -> Option<OpenConnection> {
         host.connections
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |current| {

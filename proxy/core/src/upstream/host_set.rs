@@ -1,5 +1,5 @@
-//! A cluster's hosts by priority and place, in the order in which the configuration has them
-//! (rings and tables depend on it).
+//! A cluster's hosts, grouped by priority and locality. They keep their configuration order, on which hash rings and
+//! Maglev tables depend.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -13,31 +13,31 @@ use crate::time::Nanos;
 /// The hosts of one priority.
 #[derive(Clone, Debug, Default)]
 pub struct PriorityHosts {
-    /// The hosts; those of one place are neighbours.
+    /// The hosts, with those of each locality stored contiguously.
     pub hosts: Vec<Arc<Host>>,
-    /// The places.
+    /// The localities.
     pub localities: Vec<LocalityHosts>,
 }
 
-/// The hosts of one place.
+/// The hosts of one locality.
 #[derive(Clone, Debug)]
 pub struct LocalityHosts {
-    /// Which place.
+    /// The locality.
     pub locality: Arc<Locality>,
-    /// Its weight; zero takes no traffic where localities are weighted.
+    /// The locality weight. With locality-weighted load balancing, a locality with weight zero receives no traffic.
     pub weight: u32,
-    /// Its hosts among the priority's.
+    /// The range of this locality's hosts within the priority's host list.
     pub range: Range<usize>,
 }
 
 /// All hosts of a cluster.
 #[derive(Clone, Debug)]
 pub struct HostSet {
-    /// By priority.
+    /// The hosts of each priority.
     pub priorities: Vec<PriorityHosts>,
-    /// How many hosts count for one, percent.
+    /// Percentage by which the healthy fraction of a priority or locality is multiplied to get its availability.
     pub overprovisioning_factor: u32,
-    /// Whether health counts hosts by weight.
+    /// Whether the health of a priority is computed from host weights instead of host counts.
     pub weighted_priority_health: bool,
 }
 
@@ -51,13 +51,13 @@ impl Default for HostSet {
     }
 }
 
-/// Most priorities a cluster may have; the control plane sends as many as there are places, and
-/// each costs every request a comparison. Later ones join the last.
+/// Maximum number of priorities in a cluster. The control plane sends one per locality, and each costs every request a
+/// comparison. Higher priority numbers are merged into the last one.
 const MAX_PRIORITIES: u32 = 128;
 
 impl HostSet {
-    /// The hosts of `endpoints`, keeping those of `before` that are the same. Of an address that
-    /// occurs twice in a priority, the first counts, as in Envoy.
+    /// Builds the host set for `endpoints`, reusing the unchanged hosts of `previous`. As in Envoy, only the first
+    /// occurrence of a duplicate address is used.
     #[must_use]
     pub fn new(endpoints: &Endpoints, previous: Option<&HostSet>, now: Nanos) -> HostSet {
         let mut existing: BTreeMap<SocketAddr, &Arc<Host>> = BTreeMap::new();
@@ -121,14 +121,14 @@ impl HostSet {
         members
     }
 
-    /// Every host.
+    /// Iterates over all hosts.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<Host>> {
         self.priorities
             .iter()
             .flat_map(|priority| priority.hosts.iter())
     }
 
-    /// How many hosts there are.
+    /// Returns the number of hosts.
     #[must_use]
     pub fn len(&self) -> usize {
         self.priorities
@@ -137,7 +137,7 @@ impl HostSet {
             .sum()
     }
 
-    /// Whether there is none.
+    /// Returns true if there are no hosts.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.priorities
@@ -145,7 +145,7 @@ impl HostSet {
             .all(|priority| priority.hosts.is_empty())
     }
 
-    /// The hosts that have all of `labels`, in the same priorities and places.
+    /// Returns the hosts that have all of `labels`, keeping their priorities and localities.
     #[must_use]
     pub fn subset(&self, labels: &[(Arc<str>, Arc<str>)]) -> HostSet {
         let priorities = self

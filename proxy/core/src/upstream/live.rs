@@ -1,4 +1,4 @@
-//! The configuration in force, with the running state of its clusters.
+//! The active configuration and the runtime state of its clusters.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -12,8 +12,7 @@ use crate::outlier_detection::EjectionEvent;
 use crate::planted;
 use crate::time::Nanos;
 
-/// A cluster whose state is made when the first request needs it: a proxy that calls five of a
-/// thousand services pays for five.
+/// A cluster whose state is created on first use, so a proxy that calls five of a thousand services only pays for five.
 #[derive(Debug)]
 struct Slot {
     config: Arc<Cluster>,
@@ -21,8 +20,8 @@ struct Slot {
     state: OnceLock<Arc<ClusterState>>,
 }
 
-/// The configuration in force with the running state of its clusters: immutable in its shape,
-/// replaced as a whole. Routes, clusters and endpoints of one `LiveConfig` belong together.
+/// The active configuration and the runtime state of its clusters. Its structure is immutable and it is replaced
+/// atomically, so its routes, clusters and endpoints are consistent with each other.
 #[derive(Debug)]
 pub struct LiveConfig {
     snapshot: Snapshot,
@@ -37,7 +36,7 @@ impl Default for LiveConfig {
 }
 
 impl LiveConfig {
-    /// A first configuration.
+    /// Creates the initial configuration.
     #[must_use]
     pub fn new(snapshot: Snapshot, now: Nanos) -> LiveConfig {
         LiveConfig {
@@ -48,14 +47,14 @@ impl LiveConfig {
         .update(snapshot, now)
     }
 
-    /// The configuration that follows this one; clusters that did not change are shared, hosts,
-    /// limits and ejections of those that did are kept.
+    /// Returns the successor of this configuration. Unchanged clusters are shared, and changed clusters keep their
+    /// hosts, circuit breaker counts and ejections.
     #[must_use]
     pub fn update(&self, snapshot: Snapshot, now: Nanos) -> LiveConfig {
         if planted::is_enabled(planted::Bug::NonAtomicSubsetSwitch)
             && !self.snapshot.routes.is_empty()
         {
-            // Routes first; clusters that they are the first to name with the next update.
+            // Planted bug: apply the routes now, and the clusters that they newly refer to only with the next update.
             let mut clusters = BTreeMap::clone(&snapshot.clusters);
             clusters
                 .retain(|name, _| self.snapshot.clusters.contains_key(name) || self.names(name));
@@ -92,7 +91,8 @@ impl LiveConfig {
                     }
                     _ => {
                         let state = OnceLock::new();
-                        // Hosts of a cluster in use, or whose age will count, are known from now.
+                        // Build the state eagerly if the cluster is in use, or if it uses slow start, which depends on
+                        // when hosts were added.
                         if let Some(old) = previous.and_then(|slot| slot.state.get()) {
                             let _ = state.set(Arc::new(ClusterState::new(
                                 cluster.clone(),
@@ -124,13 +124,13 @@ impl LiveConfig {
         }
     }
 
-    /// The configuration.
+    /// Returns the configuration snapshot.
     #[must_use]
     pub fn snapshot(&self) -> &Snapshot {
         &self.snapshot
     }
 
-    /// A cluster's state, made where this is its first use; none where there is no such cluster.
+    /// Returns the state of a cluster, creating it on first use. Returns `None` if the cluster does not exist.
     #[must_use]
     pub fn cluster(&self, name: &str, now: Nanos) -> Option<&Arc<ClusterState>> {
         let slot = self.slot(name)?;
@@ -144,12 +144,12 @@ impl LiveConfig {
         }))
     }
 
-    /// Clusters in use.
+    /// Returns the clusters whose state has been created.
     pub fn in_use(&self) -> impl Iterator<Item = &Arc<ClusterState>> {
         self.slots.iter().filter_map(|slot| slot.state.get())
     }
 
-    /// When the next sweep of any cluster's outlier detection is due.
+    /// Returns when the next outlier detection sweep of any cluster is due.
     #[must_use]
     pub fn next_sweep(&self) -> Option<Nanos> {
         self.in_use()
@@ -158,7 +158,7 @@ impl LiveConfig {
             .min()
     }
 
-    /// Sweeps where it is time; what changed.
+    /// Runs the outlier detection sweeps that are due, and returns the ejections and un-ejections.
     pub fn sweep(&self, now: Nanos, rng: &mut dyn RngCore) -> Vec<EjectionEvent> {
         self.in_use()
             .filter_map(|cluster| cluster.detector())
@@ -166,7 +166,7 @@ impl LiveConfig {
             .collect()
     }
 
-    /// Whether a route leads to this cluster.
+    /// Returns true if a route refers to the cluster.
     fn names(&self, cluster: &str) -> bool {
         let hosts = self.snapshot.routes.values();
         let hosts = hosts.flat_map(|routes| &routes.virtual_hosts);

@@ -1,4 +1,4 @@
-//! Counters of a cluster, by Envoy's names.
+//! Cluster statistics, with Envoy's counter names.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -13,7 +13,7 @@ macro_rules! counters {
         }
 
         impl ClusterStats {
-            /// Every counter with its name and value, in a fixed order.
+            /// Returns the name and value of every counter, in a fixed order.
             pub fn iter(&self) -> impl Iterator<Item = (&'static str, u64)> {
                 [$((counters!(@name $name $($text)?), self.$name.load(Ordering::Relaxed)),)*].into_iter()
             }
@@ -63,12 +63,12 @@ counters! {
 }
 
 impl ClusterStats {
-    /// Adds one.
+    /// Increments a counter.
     pub fn inc(counter: &AtomicU64) {
         counter.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Counts an answer by its class.
+    /// Counts a completed response and its status class.
     pub fn record_response(&self, status: u16) {
         Self::inc(&self.upstream_rq_completed);
         match status {

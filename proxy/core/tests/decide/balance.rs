@@ -1,4 +1,4 @@
-//! Balancers: sequences and tables as Envoy's, proportions, health.
+//! Load balancer tests: parity of schedules and hash tables with Envoy, traffic proportions and host health.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -18,7 +18,7 @@ use trireme_proxy_core::upstream::{ActiveRequest, ClusterState, HostSet};
 
 use crate::fixtures::{address, cluster, endpoints, rng};
 
-/// The weights of the golden run: eight backends at 127.0.0.1:19301 and on.
+/// Host weights of the recorded Envoy run, which had eight backends on consecutive ports from `127.0.0.1:19301`.
 const WEIGHTS: [u32; 8] = [1, 2, 3, 4, 1, 1, 5, 1];
 
 fn golden(lb: LbPolicy, weights: &[u32]) -> ClusterState {
@@ -55,7 +55,7 @@ fn ring(minimum: u64, hash_function: HashFunction) -> LbPolicy {
     })
 }
 
-/// The hosts that a real Envoy 1.40 chose for `x-key: key-0` to `key-47`.
+/// The expected values are the hosts that Envoy 1.40 selected for `x-key: key-0` to `key-47`.
 #[test]
 fn ring_hash_and_maglev_match_envoy() {
     let cases: [(&str, LbPolicy, [u32; 8], &str); 6] = [
@@ -123,8 +123,8 @@ fn twox(text: &str) -> u64 {
     twox_hash::XxHash64::oneshot(0, text.as_bytes())
 }
 
-/// Whether at every moment each host has had its share of the turns, but for three: turns due at
-/// once come in any order, which rounding decides in Envoy too.
+/// Returns true if each host is always within three picks of its weighted share. Picks with equal deadlines can come in
+/// any order, which depends on rounding in Envoy too.
 fn is_even(sequence: &str) -> bool {
     let sum: u32 = WEIGHTS.iter().sum();
     let mut turns = [0u32; 8];
@@ -137,10 +137,10 @@ fn is_even(sequence: &str) -> bool {
     })
 }
 
-/// Eighteen requests in a cycle; only where it begins is random.
+/// The cycle has 18 requests, and only its starting point is random.
 #[test]
 fn weighted_round_robin_matches_envoy() {
-    // What a real Envoy 1.40 repeated, and what no schedule would.
+    // Check `is_even` against a cycle recorded from Envoy 1.40, and against one that no EDF schedule produces.
     assert!(is_even(&"136236045712366326".repeat(4)));
     assert!(!is_even("666662333322110457"));
     for seed in 0..20 {
@@ -158,7 +158,7 @@ fn weighted_round_robin_matches_envoy() {
     }
 }
 
-/// DESIGN §6: weights 3 and 1 give AAAB.
+/// Weights 3 and 1 give three picks of A and one of B in every cycle.
 #[test]
 fn edf_gives_aaab() {
     let weights = [3.0, 1.0];
@@ -167,7 +167,7 @@ fn edf_gives_aaab() {
         .filter_map(|_| edf.next(|index| weights[index as usize]))
         .map(|index| if index == 0 { 'A' } else { 'B' })
         .collect();
-    // Thirds do not add up exactly, in Envoy's arithmetic neither, so B's place among four moves.
+    // Thirds do not add up exactly in floating point, in Envoy either, so the position of B within a cycle varies.
     assert!(sequence.starts_with("AABA"), "{sequence}");
     for four in sequence.as_bytes().chunks(4) {
         let others = four.iter().filter(|turn| **turn == b'B').count();
@@ -176,8 +176,7 @@ fn edf_gives_aaab() {
 }
 
 proptest! {
-    /// Over any whole number of cycles each entry gets exactly its share, and at no point is it
-    /// more than two turns away from it.
+    /// Over whole cycles, each entry gets its share of the picks, and it never deviates far from that share in between.
     #[test]
     fn edf_keeps_proportions(weights in prop::collection::vec(1u32..20, 1..8)) {
         let sum: u32 = weights.iter().sum();
@@ -196,7 +195,7 @@ proptest! {
         }
     }
 
-    /// Beginning later is beginning and taking the turns, but for the order of equal deadlines.
+    /// Starting at a later position is equivalent to making that many picks, except for the order of equal deadlines.
     #[test]
     fn edf_can_start_at_any_position(weights in prop::collection::vec(1u32..20, 1..8), turns in 0u64..500) {
         let weights: Vec<f64> = weights.into_iter().map(f64::from).collect();
@@ -211,7 +210,7 @@ proptest! {
         }
     }
 
-    /// Loads always sum to a hundred where anything is there, and only fall on what is available.
+    /// Priority loads always sum to 100, and are only assigned to priorities with available hosts.
     #[test]
     fn priority_loads_sum_to_100(priorities in prop::collection::vec((0usize..5, 0usize..5, 0usize..5), 1..5)) {
         let members = members(&priorities);
@@ -225,7 +224,7 @@ proptest! {
         }
     }
 
-    /// Where there is any host and panic is on, a request gets one.
+    /// With panic mode enabled, a request gets a host whenever the cluster has any.
     #[test]
     fn panic_always_finds_a_host(
         priorities in prop::collection::vec((0usize..3, 0usize..3, 0usize..3), 1..4),
@@ -238,7 +237,7 @@ proptest! {
         prop_assert_eq!(chosen.is_some(), hosts > 0);
     }
 
-    /// Taking one host away moves only what was its own (and a little, by the ring's scale).
+    /// Removing a host only moves its own keys, plus a few because the ring is rescaled.
     #[test]
     fn rings_are_stable(gone in 1u8..20, keys in prop::collection::vec(any::<u64>(), 200)) {
         let all = ring_of(&(1..=20).collect::<Vec<u8>>());
@@ -315,7 +314,7 @@ fn loads(healthy: &[u32], degraded: &[u32]) -> PriorityLoads {
     }
 }
 
-/// The table of Envoy's documentation of priority levels, with overprovisioning 1.4.
+/// Checks the table in Envoy's documentation of priority levels, with an overprovisioning factor of 1.4.
 #[test]
 fn priorities_share_load_as_documented() {
     let hundred = |healthy: usize| (healthy, 0, 100 - healthy);
@@ -354,21 +353,21 @@ fn panic_requires_low_health_and_low_total_availability() {
     };
     assert_eq!(view(50.0, &[(4, 0, 6)]).panic, [true]);
     assert_eq!(view(50.0, &[(5, 0, 5)]).panic, [false]);
-    // 72 % healthy is enough with overprovisioning: never panic, whatever the threshold.
+    // With overprovisioning, 72% healthy hosts are fully available, so there is no panic at any threshold.
     assert_eq!(view(90.0, &[(75, 0, 25)]).panic, [false]);
-    // The second priority makes up for the first.
+    // The second priority compensates for the first.
     assert_eq!(view(50.0, &[(1, 0, 9), (10, 0, 0)]).panic, [false, false]);
     // Zero disables panic.
     assert_eq!(view(0.0, &[(0, 0, 10)]).panic, [false]);
     assert_eq!(view(0.0, &[(0, 0, 10)]).loads, loads(&[0], &[0]));
-    // All down: by the number of hosts.
+    // If all hosts are down, load is distributed by host count.
     assert_eq!(
         view(50.0, &[(0, 0, 3), (0, 0, 1)]).loads,
         loads(&[75, 25], &[0, 0])
     );
 }
 
-/// The five-percent critical values of chi-squared, by degrees of freedom less one.
+/// Critical values of the chi-squared distribution at the 1% level, indexed by degrees of freedom minus one.
 const CHI_SQUARED_1_PERCENT: [f64; 8] = [6.63, 9.21, 11.34, 13.28, 15.09, 16.81, 18.48, 20.09];
 
 fn chi_squared(observed: &BTreeMap<SocketAddr, u32>, shares: &[(SocketAddr, f64)]) -> f64 {
@@ -412,7 +411,7 @@ fn random_and_idle_least_request_are_uniform() {
     }
 }
 
-/// Two draws with replacement: the busier of two hosts is taken only when both draws fall on it.
+/// With two random picks with replacement, the busier of two hosts is selected only if it is picked both times.
 #[test]
 fn least_request_picks_two_with_replacement() {
     let cluster = state(Cluster {
@@ -441,7 +440,7 @@ fn weighted_least_request_accounts_for_active_requests() {
     let cluster = state(config);
     let counts = tally(&cluster, 9_000, 5);
     assert!(counts[&address(1)].abs_diff(6_000) <= 1, "{counts:?}");
-    // With three requests under way the heavier host counts half as much as the other.
+    // With three active requests, the heavier host has half the effective weight of the other.
     let heavy = cluster
         .members
         .iter()
@@ -466,13 +465,13 @@ fn slow_start_ramps_up_new_hosts() {
         slow_start: Some(slow),
     };
     let old = state(config.clone());
-    // One more host, when the others have long been there.
+    // Add a third host long after the first two.
     let later = Nanos::from_secs(1000);
     let more = Arc::new(endpoints("c", &[1, 1, 1]));
     let cluster = ClusterState::new(Arc::new(config), Some(more), Some(&old), later);
     let count = |at: Nanos| {
         let mut rng = rng(1);
-        // Let turns from before this time pass.
+        // Consume the picks that were scheduled with the earlier weights.
         for _ in 0..100 {
             let _ = cluster.choose(&LbContext::default(), at, &mut rng);
         }
@@ -516,7 +515,7 @@ fn localities_receive_traffic_by_weight_and_health() {
         }
     };
     let mut all = Endpoints::new("c");
-    // The second place has half its hosts: 1.4 · 0.5 = 0.7 of its weight.
+    // Half of the second locality's hosts are healthy, so it gets 1.4 × 0.5 = 0.7 of its weight.
     all.localities = vec![locality("a", 1, 1..3, 0), locality("b", 2, 10..20, 15)];
     let cluster = state(Cluster {
         common_lb: CommonLb {
@@ -606,7 +605,7 @@ fn maglev_is_even() {
         *counts.entry(host.address).or_insert(0u32) += 1;
     }
     let shares: Vec<_> = (1..=10).map(|n| (address(n), 0.1)).collect();
-    // Nine degrees of freedom, one percent.
+    // The chi-squared critical value for nine degrees of freedom at the 1% level.
     assert!(chi_squared(&counts, &shares) < 21.67, "{counts:?}");
 }
 

@@ -1,4 +1,4 @@
-//! Limits.
+//! Tests of circuit breakers and connection pool admission.
 
 use std::sync::Arc;
 
@@ -28,7 +28,7 @@ const RESOURCES: [Resource; 4] = [
 ];
 
 proptest! {
-    /// Limits are never exceeded, and every place comes back.
+    /// Limits are never exceeded, and every permit is released.
     #[test]
     fn limits_are_never_exceeded(
         max in 0u32..6,
@@ -64,7 +64,7 @@ proptest! {
         }
     }
 
-    /// A retry is admitted while there are fewer than the larger of share and minimum.
+    /// Retries are admitted up to the larger of the budget percentage and the minimum concurrency.
     #[test]
     fn retry_budget_is_enforced(percent in 0f64..100.0, minimum in 0u32..5, requests in 0u32..50, pending in 0u32..50) {
         let breaker = breaker(Threshold {
@@ -96,7 +96,8 @@ fn state(threshold: Threshold) -> ClusterState {
     ClusterState::new(Arc::new(config), endpoints, None, Nanos::ZERO)
 }
 
-/// The circuit breaking task of Istio: one connection, one waiting request; the third is refused.
+/// The scenario of Istio's circuit breaking task: with limits of one connection and one pending request, the third
+/// request is rejected.
 #[test]
 fn third_request_overflows_one_connection_and_one_pending() {
     let cluster = state(Threshold {
@@ -115,7 +116,7 @@ fn third_request_overflows_one_connection_and_one_pending() {
     else {
         panic!("the first request should be queued and open a connection");
     };
-    // Connected: the request has it, the next waits and opens none.
+    // Once connected, the first request uses the connection. The next is queued without opening another.
     drop(first);
     pool.connections = 1;
     let Admission::Wait(second, None) = admit(&cluster, &host, Priority::Default, pool) else {
@@ -136,7 +137,7 @@ fn third_request_overflows_one_connection_and_one_pending() {
     }
 }
 
-/// A pool without connections may open one past the limit, and only one.
+/// A pool without connections may exceed the limit by exactly one connection.
 #[test]
 fn pool_without_connections_may_exceed_limit() {
     let cluster = state(Threshold {

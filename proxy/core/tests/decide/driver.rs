@@ -1,6 +1,6 @@
-//! A driver without sockets: pools of HTTP/1 connections whose connecting, answering and closing
-//! a test or a random generator commands. It carries out effects as the proxy does, and checks
-//! with every step what must always hold.
+//! A test driver without sockets. It simulates HTTP/1 connection pools in which a test or a random generator controls
+//! connecting, responding and closing. It performs effects as the proxy does, and checks the invariants after every
+//! step.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -25,14 +25,14 @@ use trireme_proxy_core::upstream::{
     PendingPermit, PoolView, admit, attach, connect,
 };
 
-/// Where a request's attempt is.
+/// The state of a request's current attempt.
 enum Attempt {
     None,
     Waiting(PendingPermit),
     Active(PoolConnection),
 }
 
-/// One request.
+/// A simulated request and everything that was observed for it.
 pub struct Request {
     pub exchange: Exchange,
     attempt: Attempt,
@@ -44,7 +44,7 @@ pub struct Request {
     pub disconnected: bool,
     /// The host of each attempt.
     pub attempts: Vec<SocketAddr>,
-    /// The head as each attempt sent it.
+    /// The request head that each attempt sent.
     pub sent: Vec<RequestHead>,
     pub mirrored: Vec<RequestHead>,
     pub rate_limit_requests: Vec<RateLimitQuery>,
@@ -78,11 +78,11 @@ pub struct Driver {
     pub connection: Arc<Connection>,
     faults: Arc<ActiveFaults>,
     pools: BTreeMap<SocketAddr, Pool>,
-    /// Whether connecting succeeds at once.
+    /// Whether connection attempts succeed immediately.
     pub connects: bool,
 }
 
-/// The time of day at the driver's start.
+/// The wall-clock time at which the driver starts, in nanoseconds since the Unix epoch.
 const UNIX_START: u64 = 1_700_000_000_000_000_000;
 
 impl Driver {
@@ -99,7 +99,7 @@ impl Driver {
         }
     }
 
-    /// Begins a request; its number.
+    /// Starts a request and returns its index.
     pub fn begin(&mut self, head: RequestHead, ended: bool) -> usize {
         let mut effects = Vec::new();
         let mut context = Context {
@@ -130,7 +130,7 @@ impl Driver {
         request
     }
 
-    /// A GET of `path`, complete.
+    /// Starts a GET request for `path` without a body.
     pub fn get(&mut self, path: &str) -> usize {
         self.begin(RequestHead::get("host", path).expect("valid"), true)
     }
@@ -152,7 +152,7 @@ impl Driver {
         self.perform(request, effects, None);
     }
 
-    /// The upstream answers with a status and headers; `end` is whether nothing follows.
+    /// Delivers an upstream response head. `end` is true if the response has no body.
     pub fn respond(&mut self, request: usize, status: u16, headers: &[(&str, &str)], end: bool) {
         let mut map = Headers::new();
         for (name, value) in headers {
@@ -188,25 +188,25 @@ impl Driver {
         }
     }
 
-    /// The answer's end was passed on.
+    /// Completes the response.
     pub fn end(&mut self, request: usize) {
         self.on(request, Event::ResponseEnd);
         self.release(request, true);
     }
 
-    /// The attempt breaks.
+    /// Fails the current attempt with a reset reason.
     pub fn reset_upstream(&mut self, request: usize, reason: ResetReason, detail: &str) {
         self.release(request, false);
         self.on(request, Event::UpstreamReset(reason, detail));
     }
 
-    /// The client goes away.
+    /// Disconnects the client.
     pub fn disconnect(&mut self, request: usize) {
         self.requests[request].disconnected = true;
         self.on(request, Event::DownstreamDisconnect);
     }
 
-    /// Lets time pass, with every deadline and sweep on its way.
+    /// Advances the time, firing every deadline and sweep that becomes due.
     pub fn advance(&mut self, duration: Duration) {
         let end = self.now.after(duration);
         loop {
@@ -233,17 +233,17 @@ impl Driver {
         self.now = end;
     }
 
-    /// Another configuration.
+    /// Applies a new configuration.
     pub fn update(&mut self, snapshot: Snapshot) {
         self.live = self.live.update(snapshot, self.now);
     }
 
-    /// Requests whose attempt is on a connection.
+    /// Returns the requests whose attempt is assigned to a connection.
     pub fn active(&self) -> Vec<usize> {
         self.having(|request| matches!(request.attempt, Attempt::Active(_)))
     }
 
-    /// Requests that are not over.
+    /// Returns the requests that have not finished.
     pub fn open(&self) -> Vec<usize> {
         self.having(|request| !request.exchange.is_done())
     }
@@ -254,7 +254,7 @@ impl Driver {
             .collect()
     }
 
-    /// Hosts with connections being opened.
+    /// Returns the hosts to which connections are being opened.
     pub fn connecting(&self) -> Vec<SocketAddr> {
         self.pools
             .iter()
@@ -263,7 +263,7 @@ impl Driver {
             .collect()
     }
 
-    /// One connection to `host` is open, or failed.
+    /// Completes one connection attempt to `host`, successfully or not.
     pub fn connected(&mut self, host: SocketAddr, success: bool) {
         let Some(pool) = self.pools.get_mut(&host) else {
             return;
@@ -277,7 +277,7 @@ impl Driver {
             return;
         }
         drop(slot);
-        // As Envoy's pools: those that waited fail with the connection.
+        // As in Envoy's pools, a connection failure fails all pending requests.
         let waiting: Vec<usize> = pool.waiting.drain(..).collect();
         for request in waiting {
             self.requests[request].attempt = Attempt::None;
@@ -288,7 +288,7 @@ impl Driver {
         }
     }
 
-    /// Gives idle connections to those that wait.
+    /// Assigns idle connections to pending requests.
     fn serve(&mut self, host: SocketAddr) {
         loop {
             let Some(pool) = self.pools.get_mut(&host) else {
@@ -323,7 +323,7 @@ impl Driver {
         self.on(request, Event::Attached(lease));
     }
 
-    /// Ends a request's attempt; its connection is kept or closed.
+    /// Ends a request's attempt, and keeps or closes its connection.
     fn release(&mut self, request: usize, keep: bool) {
         let attempt = std::mem::replace(&mut self.requests[request].attempt, Attempt::None);
         let Some((cluster, host)) = self.requests[request].host.clone() else {
@@ -342,7 +342,7 @@ impl Driver {
                     pool.idle.push(slot);
                 } else {
                     drop(slot);
-                    // Those that wait may need another connection.
+                    // The pending requests may need a new connection.
                     if let Some(slot) = connect(&cluster, &host, Priority::Default, pool.view()) {
                         pool.connecting.push(slot);
                     }
@@ -431,13 +431,13 @@ impl Driver {
         }
     }
 
-    /// The rate limit service answers.
+    /// Delivers the response of the rate limit service.
     pub fn rate_limit(&mut self, request: usize, response: RateLimitVerdict) {
         self.on(request, Event::RateLimit(response));
     }
 
-    /// A retry takes a host not tried before where there is a healthy one, and no request begins
-    /// on a host that the configuration no longer has.
+    /// Checks that a retry uses a new host if a healthy one exists, and that no attempt starts on a host that was
+    /// removed from the configuration.
     fn check_attempt(&self, request: usize, cluster: &ClusterState, host: &Arc<Host>) {
         let current = self
             .live
@@ -454,7 +454,7 @@ impl Driver {
         assert!(configured, "an attempt started on a removed host");
         assert!(
             current.members.iter().all(|host| !host.is_healthy()) || {
-                // Panic aside, only healthy hosts.
+                // Outside panic mode, only healthy hosts may be selected.
                 let healthy = current
                     .members
                     .iter()
@@ -503,7 +503,8 @@ impl Driver {
         self.check_limits();
     }
 
-    /// No limit is exceeded; connections may be one a host more where a pool had none.
+    /// Checks that no limit is exceeded. The connection limit may be exceeded by one per host whose pool had no
+    /// connection.
     pub fn check_limits(&self) {
         for cluster in self.live.in_use() {
             let breaker = &cluster.breaker;
@@ -533,7 +534,7 @@ impl Driver {
         }
     }
 
-    /// Closes everything; nothing may be held any more.
+    /// Closes everything and checks that no permit is still held.
     pub fn close(mut self) {
         for request in self.open() {
             self.disconnect(request);

@@ -1,5 +1,5 @@
-//! What a real Envoy 1.40 answered to the same routes and upstreams: statuses, headers, bodies,
-//! flags, details.
+//! Golden tests against the responses that Envoy 1.40 gave for the same routes and upstreams: statuses, headers,
+//! bodies, response flags and details.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -278,8 +278,7 @@ fn driver() -> Driver {
     Driver::new(configuration(), connection(hcm), 1)
 }
 
-/// What is told of an answer, as the golden texts have it: status, details, sorted headers
-/// without `server`, body.
+/// Formats a response like the golden strings: status, flags, details, sorted headers without `server`, and body.
 fn format_response(driver: &Driver, request: usize) -> String {
     let tracked = &driver.requests[request];
     let (status, headers, body) = match (tracked.replies.first(), &tracked.forwarded) {
@@ -499,12 +498,12 @@ fn cors() {
         format_response(&driver, request),
         "200 - cors_response\naccess-control-allow-credentials: true\naccess-control-allow-headers: h\naccess-control-allow-methods: GET,POST\naccess-control-allow-origin: http://a\naccess-control-expose-headers: e\naccess-control-max-age: 10\ncontent-length: 0",
     );
-    // Another origin's preflight goes on.
+    // A preflight request from another origin is forwarded.
     let request = driver.begin(request_for(Method::OPTIONS, "http://b"), true);
     assert_eq!(driver.requests[request].attempts.len(), 1);
 }
 
-/// The head as it was sent, without the random request identifier.
+/// Formats the request head that was sent upstream, without the random request ID.
 fn format_sent_request(driver: &Driver, request: usize) -> String {
     let head = driver.requests[request].sent.last().expect("sent");
     let mut lines: Vec<String> = head
@@ -583,7 +582,7 @@ fn generated_hash_cookie_matches_envoy() {
     assert_eq!(rest, " Max-Age=60; Path=/p; HttpOnly");
     let digits = value.trim_start_matches("sid=\"").trim_end_matches('"');
     assert_eq!(digits.len(), 16, "{cookie}");
-    // The client that sends it back goes to the same host, and gets no other.
+    // A client that sends the cookie back is hashed to the same host and gets no new cookie.
     let mut follow_up = RequestHead::get("host", "/cookie").expect("valid");
     follow_up
         .headers
@@ -601,8 +600,8 @@ fn generated_hash_cookie_matches_envoy() {
     driver.on(request, Event::Time);
 }
 
-/// A second run of a real Envoy: faults by header, weighted clusters, mapped replies, what a hop
-/// removes.
+/// Covers a second recorded Envoy run: header-controlled faults, weighted clusters, local reply mapping and header
+/// sanitizing.
 #[test]
 fn faults_mappers_and_header_sanitizing_match_envoy() {
     let fault = |abort: FaultAbort| FilterOverrides {

@@ -1,4 +1,4 @@
-//! The exchange's ways, one by one.
+//! Tests of individual exchange behaviors: retries, faults, mirrors, rate limits, timeouts and upgrades.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -107,7 +107,7 @@ fn last_response_is_forwarded_when_retries_are_exhausted() {
     );
 }
 
-/// The back-off before retry n is a draw below min(25 ms · 2^(n−1), 250 ms).
+/// The backoff before retry n is a random value below min(25 ms × 2^(n−1), 250 ms).
 #[test]
 fn backoff_doubles_up_to_the_maximum() {
     let bounds = [25, 50, 100, 200, 250, 250, 250];
@@ -209,7 +209,7 @@ fn retry_conditions_match_only_their_failures() {
     }
 }
 
-/// A retry counts against the limit until its answer, not only while it waits.
+/// A retry counts against the circuit breaker until its response arrives, not only during backoff.
 #[test]
 fn in_flight_retries_count_against_the_limit() {
     let mut action = forward("c");
@@ -291,7 +291,7 @@ fn a_delay_comes_before_an_abort() {
     driver.close();
 }
 
-/// Delays and aborts fall independently: four kinds of requests by the product of the shares.
+/// Delays and aborts are independent, so the four combinations occur with the product of their probabilities.
 #[test]
 fn delays_and_aborts_are_independent() {
     let fault = HttpFilter::Fault {
@@ -326,7 +326,7 @@ fn delays_and_aborts_are_independent() {
         .zip([0.35, 0.35, 0.15, 0.15])
         .map(|(seen, share)| (seen - share * 4_000.0).powi(2) / (share * 4_000.0))
         .sum();
-    // Three degrees of freedom, one percent.
+    // The chi-squared critical value for three degrees of freedom at the 1% level.
     assert!(chi < 11.34, "{chi} {counts:?}");
     driver.close();
 }
@@ -395,7 +395,7 @@ fn global_rate_limit_follows_service_response() {
     assert_eq!(reply.status.as_u16(), 429);
     assert_eq!(reply.headers["x-envoy-ratelimited"], "true");
     assert_eq!(reply.flags, Flags::RATE_LIMITED);
-    // No answer in time, and failures are refused.
+    // The service times out, and `failure_mode_deny` rejects the request.
     let late = driver.get("/");
     driver.advance(Duration::from_millis(20));
     assert_eq!(status(&driver, late), Some(500));
@@ -466,7 +466,7 @@ fn ejection_causes_local_reply_that_names_its_origin() {
     let mut driver = driver_of(vec![watched], forward("c"), Vec::new());
     let request = driver.get("/");
     driver.respond(request, 500, &[], true);
-    // Without panic there is nobody left.
+    // With panic mode disabled, no host is left.
     let rejected = driver.get("/");
     let reply = &driver.requests[rejected].replies[0];
     assert_eq!(reply.flags, Flags::NO_HEALTHY_UPSTREAM);

@@ -1,4 +1,4 @@
-//! Small configurations for tests.
+//! Builders for small test configurations.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -13,17 +13,17 @@ use trireme_proxy_core::config::{
 };
 use trireme_proxy_core::exchange::{Connection, Protocol};
 
-/// A random number generator from a seed.
+/// Returns a seeded random number generator.
 pub fn rng(seed: u64) -> ChaCha8Rng {
     ChaCha8Rng::seed_from_u64(seed)
 }
 
-/// `10.0.0.n:80`.
+/// Returns the address `10.0.0.n:80`.
 pub fn address(n: u8) -> SocketAddr {
     SocketAddr::from(([10, 0, 0, n], 80))
 }
 
-/// Endpoints in one place of priority 0 with these weights, numbered from 1.
+/// Returns endpoints with the given weights, numbered from 1, in one locality with priority 0.
 pub fn endpoints(name: &str, weights: &[u32]) -> Endpoints {
     let labels = Arc::new(Labels::default());
     let mut endpoints = Endpoints::new(name);
@@ -41,7 +41,7 @@ pub fn endpoints(name: &str, weights: &[u32]) -> Endpoints {
     endpoints
 }
 
-/// A static cluster over `hosts` endpoints of weight 1.
+/// Returns a static cluster with `hosts` endpoints of weight 1.
 pub fn cluster(name: &str, hosts: u8) -> Cluster {
     Cluster {
         endpoints: Some(Arc::new(endpoints(name, &vec![1; usize::from(hosts)]))),
@@ -49,7 +49,7 @@ pub fn cluster(name: &str, hosts: u8) -> Cluster {
     }
 }
 
-/// A route of a path prefix.
+/// Returns a route that matches a path prefix.
 pub fn route(prefix: &str, action: RouteAction) -> Route {
     Route {
         name: Arc::from(prefix),
@@ -63,7 +63,7 @@ pub fn route(prefix: &str, action: RouteAction) -> Route {
     }
 }
 
-/// A forwarding action to one cluster.
+/// Returns an action that forwards to one cluster.
 pub fn forward(cluster: &str) -> RouteForward {
     RouteForward {
         timeout: Some(Duration::ZERO),
@@ -71,7 +71,7 @@ pub fn forward(cluster: &str) -> RouteForward {
     }
 }
 
-/// A virtual host for everything.
+/// Returns a virtual host that matches every domain.
 pub fn catch_all_host(routes: Vec<Route>) -> VirtualHost {
     VirtualHost {
         name: Arc::from("all"),
@@ -81,7 +81,7 @@ pub fn catch_all_host(routes: Vec<Route>) -> VirtualHost {
     }
 }
 
-/// A route configuration of these virtual hosts.
+/// Returns a route configuration with these virtual hosts.
 pub fn routes(virtual_hosts: Vec<VirtualHost>) -> RouteConfiguration {
     RouteConfiguration::new(RouteParts {
         name: Arc::from("routes"),
@@ -91,7 +91,7 @@ pub fn routes(virtual_hosts: Vec<VirtualHost>) -> RouteConfiguration {
     .expect("route configuration should be valid")
 }
 
-/// A snapshot of clusters and the route configuration `routes`.
+/// Returns a snapshot with these clusters and this route configuration.
 pub fn snapshot(clusters: Vec<Cluster>, configuration: RouteConfiguration) -> Snapshot {
     let mut snapshot = Snapshot::default().with_routes(configuration);
     for cluster in clusters {
@@ -100,12 +100,12 @@ pub fn snapshot(clusters: Vec<Cluster>, configuration: RouteConfiguration) -> Sn
     snapshot
 }
 
-/// A connection manager that takes the route configuration `routes`.
+/// Returns a connection manager that uses the route configuration named `routes`.
 pub fn hcm() -> HttpConnectionManager {
     HttpConnectionManager::new("test", RouteSource::Rds(Arc::from("routes")))
 }
 
-/// A client's connection.
+/// Returns a downstream HTTP/1.1 connection.
 pub fn connection(hcm: HttpConnectionManager) -> Arc<Connection> {
     Arc::new(Connection::new(
         Arc::new(hcm),

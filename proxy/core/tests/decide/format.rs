@@ -1,4 +1,4 @@
-//! Format strings.
+//! Tests of format strings and command operators.
 
 use trireme_proxy_core::flags::Flags;
 use trireme_proxy_core::format::{DEFAULT_ACCESS_LOG, Format, StreamInfo};

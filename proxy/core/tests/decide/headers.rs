@@ -1,4 +1,4 @@
-//! The list of headers beside the `http` crate's map.
+//! Tests of the header list, including a comparison with the `http` crate's `HeaderMap`.
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 use proptest::prelude::*;

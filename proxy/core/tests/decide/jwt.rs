@@ -1,4 +1,4 @@
-//! Tokens, where Envoy cannot be asked: as time passes, and with keys that it would not take.
+//! JWT tests for cases that cannot be compared with Envoy: the passage of time, and key sets that Envoy rejects.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use trireme_proxy_core::head::RequestHead;
 use trireme_proxy_core::jwt::{Jwks, JwtError, authenticate};
 use trireme_proxy_core::metadata::Metadata;
 
-/// Its secret is `abc`.
+/// A JWKS with one unsupported key and the HMAC secret `abc`.
 const KEYS: &str = r#"{"keys": [{"kty": "strange"}, {"kty": "oct", "k": "YWJj"}]}"#;
 
 fn rules(keys: &str) -> JwtAuthentication {
@@ -48,7 +48,7 @@ fn token(claims: Value) -> String {
     format!("{message}.{}", BASE64.encode(signed))
 }
 
-/// How many headers the request goes on with.
+/// Authenticates a request with the given query string, and returns the number of headers that it has afterwards.
 fn header_count_after_auth(
     rules: &JwtAuthentication,
     query: &str,

@@ -1,5 +1,5 @@
-//! The decisions as a whole: golden tests of what a real Envoy 1.40 answered, properties under
-//! random events, and what a decision costs.
+//! Integration tests of the proxy core: golden tests recorded from Envoy 1.40, property tests with random events, and
+//! performance checks.
 
 mod balance;
 mod circuit_breaker;

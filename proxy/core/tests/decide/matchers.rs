@@ -1,4 +1,4 @@
-//! Network prefixes and regular expressions.
+//! Tests of CIDRs, port ranges and regular expression rewrites.
 
 use trireme_proxy_core::config::{Cidr, PortRanges, Regex};
 

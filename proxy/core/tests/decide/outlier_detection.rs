@@ -1,4 +1,4 @@
-//! Outlier detection: the rules one by one, and what holds whatever happens.
+//! Tests of the individual outlier detection rules, and property tests of its invariants.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -62,7 +62,7 @@ fn the_fifth_consecutive_error_ejects_at_once() {
     assert!(host.is_ejected());
 }
 
-/// DESIGN §6: with the default cap of 10 % a service under ten hosts never ejects.
+/// With the default `max_ejection_percent` of 10, a cluster with fewer than ten hosts never ejects.
 #[test]
 fn few_hosts_never_eject_by_default() {
     for (count, ejects) in [(1, false), (9, false), (10, true), (19, true)] {
@@ -117,12 +117,12 @@ fn ejection_time_grows_and_decays() {
         }
         assert_eq!(now.since(ejected_at), Duration::from_secs(expected_secs));
     };
-    // Ejected at a sweep's time each, so whole intervals pass: 30 s, 60 s, then the cap of 70 s.
+    // Each ejection happens at a sweep, so it lasts whole intervals: 30 s, 60 s, then the maximum of 70 s.
     expect_ejection_for(30);
     expect_ejection_for(60);
     expect_ejection_for(70);
     expect_ejection_for(70);
-    // Every sweep that finds it in, an interval after its return, takes one base time away.
+    // Starting one interval after the un-ejection, each sweep decrements the ejection time multiplier.
     for _ in 0..3 {
         now = cluster.detector().expect("on").next_sweep();
         sweep(&cluster, now);
@@ -171,7 +171,7 @@ fn gateway_and_local_failures_are_counted_separately() {
     let all = hosts(&cluster);
     let report =
         |host: &Arc<Host>, outcome| cluster.report(host, outcome, Nanos::ZERO, &mut rng(0));
-    // A 500 between starts the gateway count anew.
+    // The 500 in between resets the gateway failure count.
     for status in [503, 503, 500, 502, 504] {
         assert!(report(&all[0], Outcome::Status(status)).is_none());
     }
@@ -194,7 +194,7 @@ fn gateway_and_local_failures_are_counted_separately() {
     ));
 }
 
-/// The example of Envoy's source: rates 50, 100, 100, 100, 100 give the threshold 52.
+/// The example in Envoy's source: success rates of 50, 100, 100, 100 and 100 give a threshold of 52.
 #[test]
 fn success_rates_find_the_outlier() {
     let cluster = state(
@@ -277,7 +277,7 @@ fn removed_host_loses_its_ejection_state() {
         Nanos::ZERO,
     );
     assert!(!hosts(&again)[9].is_ejected());
-    // Reports of requests that the old one still had change nothing.
+    // Late results for the removed host have no effect.
     assert!(fail(&again, &host, 20, Nanos::ZERO).is_none());
 }
 
@@ -299,8 +299,8 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 proptest! {
-    /// Ejected hosts never pass the cap by an ejection; hosts return only at sweeps, and neither
-    /// before their time nor later than one sweep after it.
+    /// An ejection never exceeds the cap. Hosts are un-ejected only by sweeps, neither before their ejection expires
+    /// nor later than the first sweep after that.
     #[test]
     fn ejections_stay_within_bounds(
         count in 1u8..30,

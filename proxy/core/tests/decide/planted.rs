@@ -1,4 +1,4 @@
-//! Each planted bug breaks a property that otherwise holds, within a stated number of seeds.
+//! Checks that each planted bug violates a property that otherwise holds, within a fixed number of seeds.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -29,7 +29,7 @@ fn setting() -> Setting {
     }
 }
 
-/// Whether a run of the driver keeps every promise.
+/// Returns true if a random run of the driver satisfies all invariants.
 fn driver_invariants_hold(seed: u64) -> bool {
     catch_unwind(AssertUnwindSafe(|| {
         let setting = setting();
@@ -56,7 +56,7 @@ fn cluster_with_detection(hosts: u8) -> ClusterState {
     ClusterState::new(Arc::new(config), endpoints, None, Nanos::ZERO)
 }
 
-/// Whether ejections stay within the cap whatever fails.
+/// Returns true if ejections stay within the cap when all hosts fail.
 fn ejections_are_capped(_seed: u64) -> bool {
     let cluster = cluster_with_detection(10);
     for host in cluster.members.iter() {
@@ -65,7 +65,7 @@ fn ejections_are_capped(_seed: u64) -> bool {
     cluster.detector().expect("on").ejected() <= 4
 }
 
-/// Whether a host stays out until a sweep.
+/// Returns true if a host stays ejected until a sweep.
 fn unejection_waits_for_sweep(_seed: u64) -> bool {
     let cluster = cluster_with_detection(10);
     let host = cluster
@@ -78,7 +78,7 @@ fn unejection_waits_for_sweep(_seed: u64) -> bool {
     host.is_ejected()
 }
 
-/// Whether retries stay within the budget.
+/// Returns true if retries stay within the budget.
 fn retries_stay_within_budget(_seed: u64) -> bool {
     let thresholds = Thresholds {
         default: Threshold {
@@ -98,7 +98,7 @@ fn retries_stay_within_budget(_seed: u64) -> bool {
     retries.len() <= 3
 }
 
-/// Whether a route and the cluster it newly names come into force together.
+/// Returns true if a route and the new cluster that it refers to take effect together.
 fn update_is_atomic(_seed: u64) -> bool {
     let to = |name: &str| {
         routes(vec![catch_all_host(vec![route(
@@ -116,7 +116,7 @@ fn update_is_atomic(_seed: u64) -> bool {
     next.cluster("v2", Nanos::ZERO).is_some()
 }
 
-/// Seeds within which each is found.
+/// Number of seeds within which each bug must be found.
 const SEEDS: u64 = 40;
 
 #[test]
@@ -132,7 +132,7 @@ fn every_planted_bug_is_found() {
         (Bug::BudgetOverflow, retries_stay_within_budget),
         (Bug::NonAtomicSubsetSwitch, update_is_atomic),
     ];
-    // These need TLS and servers: the simulator finds them.
+    // These bugs need TLS and servers, so the simulator covers them.
     let simulator_only = [Bug::AnyServerIdentity, Bug::NoRenewal, Bug::PlaintextLetIn];
     assert_eq!(searches.len() + simulator_only.len(), ALL.len());
     for (bug, holds) in searches {

@@ -1,4 +1,4 @@
-//! What holds whatever happens: random events against the driver, which checks every step.
+//! Property tests that feed random events to the driver, which checks the invariants after every step.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use crate::fixtures::{
     catch_all_host, cluster, connection, endpoints, forward, hcm, route, routes, snapshot,
 };
 
-/// A cluster with tight limits behind a route that retries.
+/// Parameters for a cluster with tight circuit breakers behind a route with retries.
 #[derive(Clone, Debug)]
 pub struct Setting {
     pub hosts: u8,
@@ -139,7 +139,7 @@ const RESET_REASONS: [ResetReason; 4] = [
     ResetReason::ProtocolError,
 ];
 
-/// One random thing that happens.
+/// Performs one random event.
 pub fn random_event(driver: &mut Driver, setting: &Setting) {
     let mut random =
         |bound: usize| usize::try_from(driver.rng.next_u64() % bound.max(1) as u64).expect("small");
@@ -177,7 +177,7 @@ pub fn random_event(driver: &mut Driver, setting: &Setting) {
         }
         18 => driver.advance(Duration::from_millis(which as u64 % 3_000)),
         19 if more % 4 == 0 => {
-            // Some other hosts, or one that drains.
+            // Change the host set, and sometimes mark a host as draining.
             let hosts = 1 + which % usize::from(setting.hosts + 2);
             let mut next = endpoints("c", &vec![1; hosts]);
             if more % 8 == 0 {
@@ -199,8 +199,8 @@ pub fn random_event(driver: &mut Driver, setting: &Setting) {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
-    /// Every request gets exactly one answer, limits hold, retries stay within the policy and
-    /// away from hosts already tried, and at the end nothing is held: under any order of events.
+    /// For any order of events, every request gets exactly one response, limits are respected, retries stay within the
+    /// policy and avoid previous hosts, and no permit is held at the end.
     #[test]
     fn exchange_invariants_hold(setting in settings(), seed: u64, steps in 1usize..400) {
         let mut driver = setting.driver(seed);
@@ -210,7 +210,7 @@ proptest! {
         driver.close();
     }
 
-    /// The same seed gives the same run.
+    /// The same seed produces the same run.
     #[test]
     fn runs_are_deterministic(setting in settings(), seed: u64) {
         let run = || {

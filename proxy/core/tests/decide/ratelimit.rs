@@ -1,4 +1,4 @@
-//! Local rate limits: continuous refill, descriptors, headers.
+//! Tests of local rate limiting: continuous refill, descriptors and headers.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -88,7 +88,7 @@ fn descriptors_have_separate_buckets() {
     assert!(take(vec![entry("path", "/a")]));
     assert!(!take(vec![entry("path", "/a")]));
     assert!(take(vec![entry("path", "/b")]));
-    // A wildcard has a bucket for each value.
+    // A wildcard descriptor has a separate bucket for each value.
     for user in ["ann", "bob"] {
         assert!(take(vec![entry("user", user)]));
         assert!(take(vec![entry("user", user)]));
@@ -140,7 +140,7 @@ fn actions_generate_descriptors() {
 }
 
 proptest! {
-    /// Over any time no more pass than the bucket held and gained.
+    /// Over any period, a bucket allows at most its initial tokens plus those that were refilled.
     #[test]
     fn bucket_allows_at_most_its_tokens(
         max in 1u32..20,

@@ -1,4 +1,4 @@
-//! Many policies: they decide as each alone would, and soon.
+//! Tests that indexed RBAC evaluation of many policies is fast and equivalent to evaluating each policy in order.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ use trireme_proxy_core::rbac::{RbacContext, denial_details};
 
 use crate::speed::measure;
 
-/// Somebody with this word in his path, a header, his namespace and a claim.
+/// Calls `then` with a request that has `word` in its path, a header, its namespace and a claim.
 fn as_caller<T>(word: &str, then: impl FnOnce(&RbacContext<'_>) -> T) -> T {
     let mut head = RequestHead::get("shop", &format!("/{word}")).expect("valid");
     for value in ["other", word] {
@@ -139,7 +139,8 @@ proptest! {
     }
 }
 
-/// Each asks for GET and for something of its own; the last one allows. The bound is that of `speed`.
+/// Each policy requires GET and one unique condition, and only the last policy matches. The time limit is the same as
+/// in the `speed` tests.
 #[test]
 fn hundred_policies_evaluate_quickly() {
     let get = StringMatcher {

@@ -1,4 +1,4 @@
-//! Virtual hosts, matches, weights, rewrites.
+//! Tests of virtual host selection, route matching and weighted clusters.
 
 use std::sync::Arc;
 
@@ -195,12 +195,12 @@ fn headers_match_like_envoy() {
     };
     let request = head("/", &[("x-a", "1"), ("x-a", "2"), ("x-n", "42")]);
     for (matcher, expected) in [
-        // Of several values one is enough.
+        // One matching value of several is sufficient.
         (HeaderMatcher::new("X-A", exact("1")), true),
         (HeaderMatcher::new("x-a", exact("2")), true),
         (HeaderMatcher::new("x-a", exact("3")), false),
         (inverted(HeaderMatcher::new("x-a", exact("2"))), false),
-        // What is absent matches nothing, not even turned around.
+        // An absent header does not match, even with `invert`.
         (inverted(HeaderMatcher::new("x-z", exact("1"))), false),
         (
             inverted(lenient(HeaderMatcher::new("x-z", exact("1")))),
@@ -307,7 +307,8 @@ fn weighted(weights: &[u32]) -> Vec<WeightedCluster> {
 }
 
 proptest! {
-    /// Every residue of the total falls on exactly one cluster, each on as many as its weight.
+    /// Every value modulo the total weight selects exactly one cluster, and each cluster is selected by as many values
+    /// as its weight.
     #[test]
     fn weights_are_exact(weights in prop::collection::vec(0u32..50, 1..6)) {
         let clusters = weighted(&weights);
@@ -322,7 +323,7 @@ proptest! {
         }
     }
 
-    /// Whatever is asked, the answer is found without a panic and the same again.
+    /// Route lookup never panics and is deterministic for any input.
     #[test]
     fn lookup_is_total_and_deterministic(authority in "[a-zA-Z0-9.:\\-\\[\\]]{0,20}", path in "/[ -~&&[^#\"<>`{}|^\\\\]]{0,30}", draw: u64) {
         let configuration = Arc::new(RouteConfiguration::new(RouteParts {

@@ -1,4 +1,4 @@
-//! Traces from hop to hop, whichever headers the application between passes on.
+//! Tests of trace context propagation across hops, with applications that forward either header format.
 
 use trireme_proxy_core::config::{Fraction, Tracing};
 use trireme_proxy_core::headers::Headers;
@@ -45,7 +45,7 @@ fn sampling_decision_propagates_in_either_header_format() {
 #[test]
 fn incoming_context_is_honored_and_invalid_context_starts_new_trace() {
     let (trace, span) = (format!("{:032x}", 10), format!("{:016x}", 11));
-    // Whether there is a span, and its parent.
+    // The expected value is `None` for no span, or else the span's parent.
     for (name, value, expected) in [
         ("b3", format!("{trace}-{span}-1"), Some(Some(11))),
         ("b3", format!("{span}-{span}"), Some(Some(11))),

@@ -1,5 +1,5 @@
-//! What a decision costs. The figures are printed; the bound only catches a mistake of an order
-//! of magnitude, on any machine.
+//! Performance checks of the proxy core. The measurements are printed. The limits are loose enough for any machine and
+//! only catch order-of-magnitude regressions.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -20,8 +20,7 @@ use crate::fixtures::{
     catch_all_host, cluster, connection, forward, hcm, rng, route, routes, snapshot,
 };
 
-/// Each batch is a millisecond or so: the fastest was not interrupted, whatever else the machine
-/// does.
+/// Number of batches. Each takes about a millisecond, so the fastest one runs uninterrupted even on a busy machine.
 const BATCHES: u32 = 50;
 const BATCH: u32 = 1_000;
 
@@ -39,8 +38,8 @@ pub fn measure(label: &str, mut work: impl FnMut()) -> f64 {
     each
 }
 
-/// Ten routes of which the last matches, least request over ten hosts, limits and outlier
-/// detection on, two retries possible: from head to end of the response.
+/// Measures a request from its head to the end of the response: ten routes of which the last matches, least request
+/// over ten hosts, circuit breakers and outlier detection enabled, and up to two retries.
 #[test]
 fn a_request_costs_microseconds_at_most() {
     let mut all = Vec::new();
@@ -140,7 +139,7 @@ fn a_request_costs_microseconds_at_most() {
     assert!(whole < bound && choose < bound);
 }
 
-/// Ten thousand endpoints as configuration take about a megabyte.
+/// The configuration of 10,000 endpoints takes about one megabyte.
 #[test]
 fn endpoints_are_compact() {
     let each = size_of::<trireme_proxy_core::config::Endpoint>();

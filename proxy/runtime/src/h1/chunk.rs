@@ -1,24 +1,25 @@
-//! The chunked coding (RFC 9112 §7.1), strictly: hexadecimal sizes, CRLF and nothing else.
+//! Strict decoder for chunked transfer coding (RFC 9112 §7.1). Sizes must be hexadecimal and lines must end with CRLF.
 
 use bytes::{Buf, Bytes, BytesMut};
 
 use super::decode::{BodyError, Step};
 
-/// A chunk's size line, with extensions. Nobody needs extensions; floods of them were an attack (CVE-2023-39326).
+/// Maximum length of a chunk size line, including extensions. Extensions are not needed in practice and have been used
+/// for flooding (CVE-2023-39326).
 const MAX_SIZE_LINE_BYTES: usize = 256;
-/// All trailers together; as much as a head may have.
+/// Maximum total size of the trailers, equal to the limit for a head.
 const MAX_TRAILER_BYTES: usize = 60 * 1024;
 
-/// Where in the coding the reader is.
+/// State of the chunked decoder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Chunked {
-    /// At a size line.
+    /// Expecting a chunk size line.
     Size,
-    /// Inside a chunk with so many bytes left.
+    /// Inside a chunk, with the number of bytes remaining.
     Data(u64),
-    /// At the end of a chunk's line.
+    /// Expecting the CRLF that follows chunk data.
     DataEnd,
-    /// In the trailers, with so many bytes of them seen.
+    /// Reading trailers, with the number of trailer bytes seen so far.
     Trailers(usize),
 }
 
@@ -31,7 +32,7 @@ fn size_of(line: &[u8]) -> Result<u64, BodyError> {
         .iter()
         .take_while(|byte| byte.is_ascii_hexdigit())
         .count();
-    // 15 digits hold any real size and cannot overflow.
+    // 15 hex digits are enough for any real size and cannot overflow.
     if digits == 0 || digits > 15 {
         return Err(BodyError::Chunk(
             "the chunk size is not a hexadecimal number",
@@ -65,7 +66,7 @@ fn size_of(line: &[u8]) -> Result<u64, BodyError> {
     Ok(size)
 }
 
-/// Takes the next piece off the buffer. Returns the new state with it.
+/// Decodes the next part of the body from `buffer` and returns it with the new state.
 pub(super) fn step(state: Chunked, buffer: &mut BytesMut) -> Result<(Chunked, Step), BodyError> {
     let mut state = state;
     loop {

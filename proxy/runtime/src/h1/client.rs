@@ -1,5 +1,5 @@
-//! One connection to an upstream: a request at a time, driven by whoever waits for the response. There is no task of
-//! its own; while it is idle its owner watches it with [`Connection::poll_idle`].
+//! HTTP/1.1 upstream connection. It carries one request at a time and is driven by the task that awaits the response.
+//! It has no task of its own: while it is idle, its owner monitors it with [`Connection::poll_idle`].
 
 use std::any::Any;
 use std::future::Future;
@@ -22,21 +22,21 @@ use super::transport::Transport;
 use crate::body::Body;
 use crate::net::Stream;
 
-/// A body's pieces are gathered up to this much before they are written.
+/// Body chunks are coalesced up to this size before they are written.
 const WRITE_COALESCE_BYTES: usize = 16 * 1024;
-/// Informational responses before the real one; more are an attack.
+/// Maximum number of 1xx responses before the final response. More are treated as abuse.
 const MAX_INFORMATIONAL: u32 = 16;
 
-/// Why there is no response.
+/// The reason that a request got no response.
 #[derive(Debug, Error)]
 pub enum SendError {
-    /// The upstream ended or reset the connection.
+    /// The upstream closed or reset the connection.
     #[error("the upstream closed the connection: {0}")]
     Closed(std::io::ErrorKind),
-    /// The upstream does not speak HTTP/1.1.
+    /// The response is not valid HTTP/1.1.
     #[error("the upstream's response is malformed: {0}")]
     Protocol(#[from] HeadError),
-    /// The request's own body failed.
+    /// Reading the request body failed.
     #[error("failed to read the request body: {0}")]
     Request(BodyError),
 }
@@ -44,22 +44,22 @@ pub enum SendError {
 /// A connection to an upstream.
 pub struct Connection {
     transport: Transport,
-    /// When it was made.
+    /// Time at which the connection was established.
     pub created: Instant,
-    /// Requests sent on it.
+    /// Number of requests sent on the connection.
     pub requests: u64,
-    /// What the connection occupies while it lives, such as a slot of a limit.
+    /// Resources held for the connection's lifetime, such as a circuit breaker permit.
     pub guard: Option<Box<dyn Any>>,
 }
 
-/// Where connections go that can be used again.
+/// A pool that accepts reusable connections.
 pub trait Recycler {
-    /// Takes one back.
+    /// Returns a connection to the pool.
     fn recycle(&self, connection: Box<Connection>);
 }
 
 impl Connection {
-    /// Around a fresh connection.
+    /// Wraps a newly established connection.
     #[must_use]
     pub fn new(io: Stream, guard: Option<Box<dyn Any>>) -> Self {
         Self {
@@ -70,33 +70,34 @@ impl Connection {
         }
     }
 
-    /// Ready when the idle connection is of no further use: the upstream closed it, or sent what nobody asked for.
+    /// Returns `Ready` when the idle connection becomes unusable: the upstream closed it or sent unsolicited data.
     pub fn poll_idle(&mut self, context: &mut Context<'_>) -> Poll<()> {
         self.transport.release_buffers();
         self.transport.poll_fill(context).map(|_| ())
     }
 }
 
-/// A response.
+/// An upstream response.
 pub struct Received {
-    /// Its status.
+    /// Response status.
     pub status: StatusCode,
-    /// Its headers.
+    /// Response headers.
     pub headers: Headers,
-    /// Its body.
+    /// Response body.
     pub body: Body,
-    /// With status 101: the connection and what was read of it.
+    /// For status 101, the connection and the bytes already read from it.
     pub upgrade: Option<(Stream, BytesMut)>,
 }
 
-/// The request's side of an exchange.
+/// Writer for the request body.
 struct Outgoing {
     body: Option<Box<Body>>,
     framing: Framing,
 }
 
 impl Outgoing {
-    /// Writes as much of the body as is there and as the connection takes. Ready when all is written.
+    /// Writes as much of the body as is available and the connection accepts. Returns `Ready` when the whole body is
+    /// written.
     fn poll(
         &mut self,
         transport: &mut Transport,
@@ -125,7 +126,7 @@ impl Outgoing {
                     return Poll::Ready(Err(SendError::Request(error)));
                 }
                 Poll::Pending => {
-                    // What is there is not kept back for what may come.
+                    // Flush what is buffered instead of waiting for more of the body.
                     if let Poll::Ready(Err(error)) = transport.poll_flush(context) {
                         return Poll::Ready(Err(closed(error)));
                     }
@@ -136,7 +137,7 @@ impl Outgoing {
     }
 }
 
-/// A request under way.
+/// An in-flight request. Resolves to the response head.
 pub struct Sending {
     connection: Option<Box<Connection>>,
     outgoing: Outgoing,
@@ -146,8 +147,8 @@ pub struct Sending {
     pool: Option<Rc<dyn Recycler>>,
 }
 
-/// Sends a request, with one header more that concerns this hop only. The response's body gives the connection back to `home` when it is complete; dropping anything
-/// earlier closes the connection.
+/// Sends a request, with an optional `extra` hop-by-hop header. The connection is returned to `pool` when the response
+/// body completes. Dropping the future or the body earlier closes the connection.
 #[must_use]
 pub fn send(
     mut connection: Box<Connection>,
@@ -189,7 +190,7 @@ impl Future for Sending {
             Poll::Ready(Err(SendError::Request(error))) => {
                 return Poll::Ready(Err(SendError::Request(error)));
             }
-            // The upstream may have answered before it closed.
+            // The upstream may have sent a response before it closed, so keep reading.
             Poll::Ready(Err(_)) | Poll::Pending => false,
         };
         loop {
@@ -260,7 +261,7 @@ impl Future for Sending {
     }
 }
 
-/// Keeps what a connection occupied until its tunnel ends.
+/// An empty body that holds an upgraded connection's resources until its tunnel ends.
 struct GuardBody {
     _guard: Option<Box<dyn Any>>,
 }
@@ -277,7 +278,7 @@ impl http_body::Body for GuardBody {
     }
 }
 
-/// A response's body.
+/// An HTTP/1.1 response body.
 pub struct Incoming {
     connection: Option<Box<Connection>>,
     decoder: Decoder,
@@ -332,7 +333,7 @@ impl Incoming {
         }
     }
 
-    /// The response is complete: the connection goes home, if nothing is left on it.
+    /// Completes the response and returns the connection to its pool if no data is left on it.
     fn finish(&mut self) {
         let Some(connection) = self.connection.take() else {
             return;

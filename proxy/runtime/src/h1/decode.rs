@@ -1,17 +1,17 @@
-//! A message's body off the wire.
+//! HTTP/1.1 body decoder.
 
 use bytes::{Bytes, BytesMut};
 use thiserror::Error;
 
 use super::chunk::{self, Chunked};
 
-/// Why a body could not be read.
+/// The reason that a body could not be read.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum BodyError {
-    /// The chunked coding is broken.
+    /// The chunked encoding is invalid.
     #[error("{0}")]
     Chunk(&'static str),
-    /// The connection ended inside the body.
+    /// The connection closed in the middle of the body.
     #[error("the connection closed before the body was complete")]
     Truncated,
     /// The connection failed.
@@ -20,18 +20,18 @@ pub enum BodyError {
     /// The stream was reset (HTTP/2).
     #[error("the stream was reset: {0}")]
     Reset(String),
-    /// More or less was sent than Content-Length said.
+    /// The body is longer or shorter than its `Content-Length`.
     #[error("the body length does not match Content-Length")]
     Length,
-    /// The exchange was given up.
+    /// The exchange was cancelled.
     #[error("cancelled")]
     Cancelled,
 }
 
-/// What the next bytes are.
+/// The result of one decoding step.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Step {
-    /// A piece of the body.
+    /// A chunk of the body.
     Data(Bytes),
     /// More bytes are needed.
     More,
@@ -47,12 +47,12 @@ enum Kind {
     Done,
 }
 
-/// Reads one body.
+/// Decoder for one message body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Decoder(Kind);
 
 impl Decoder {
-    /// Of so many bytes.
+    /// Creates a decoder for a body of `length` bytes.
     #[must_use]
     pub fn length(length: u64) -> Self {
         Self(if length == 0 {
@@ -62,31 +62,31 @@ impl Decoder {
         })
     }
 
-    /// In the chunked coding.
+    /// Creates a decoder for a chunked body.
     #[must_use]
     pub fn chunked() -> Self {
         Self(Kind::Chunked(Chunked::Size))
     }
 
-    /// Until the connection ends.
+    /// Creates a decoder for a body that is delimited by connection close.
     #[must_use]
     pub fn until_close() -> Self {
         Self(Kind::UntilClose)
     }
 
-    /// Whether the body is complete.
+    /// Returns true if the body is complete.
     #[must_use]
     pub fn is_done(&self) -> bool {
         self.0 == Kind::Done
     }
 
-    /// Whether the end of the connection is the end of this body.
+    /// Returns true if the body is delimited by connection close.
     #[must_use]
     pub fn ends_with_connection(&self) -> bool {
         self.0 == Kind::UntilClose
     }
 
-    /// The length that is left, when it is known.
+    /// Returns the number of bytes remaining, if known.
     #[must_use]
     pub fn remaining(&self) -> Option<u64> {
         match self.0 {
@@ -96,10 +96,10 @@ impl Decoder {
         }
     }
 
-    /// Takes the next piece off what was read.
+    /// Decodes the next chunk from `buffer`.
     ///
     /// # Errors
-    /// When the coding is broken: the connection is of no further use.
+    /// Fails if the encoding is invalid. The connection must then be closed.
     pub fn step(&mut self, buffer: &mut BytesMut) -> Result<Step, BodyError> {
         match self.0 {
             Kind::Done => Ok(Step::End),

@@ -1,4 +1,4 @@
-//! Heads and bodies onto the wire.
+//! HTTP/1.1 encoder for heads and bodies.
 
 use std::io::Write as _;
 
@@ -10,19 +10,19 @@ use trireme_proxy_core::headers::Headers;
 
 use super::decode::BodyError;
 
-/// Room that most heads fit into, so that a buffer grows once.
+/// Initial output buffer capacity. Most heads fit, so the buffer is allocated only once.
 const INITIAL_HEAD_CAPACITY: usize = 1024;
 
-/// How a body is framed on its way out.
+/// Framing of an outgoing body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Framing {
-    /// There is none, or none may follow.
+    /// The message has no body, or must not have one.
     None,
-    /// So many bytes are left.
+    /// `Content-Length` framing, with the number of bytes remaining.
     Length(u64),
-    /// Chunks.
+    /// Chunked transfer coding.
     Chunked,
-    /// The end of the connection is the end of the body (HTTP/1.0).
+    /// The body is delimited by connection close (HTTP/1.0).
     UntilClose,
 }
 
@@ -64,8 +64,8 @@ fn content_length(headers: &Headers) -> Option<u64> {
     headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
 }
 
-/// A response's head. `known` is the body's length where it is known. Framing headers are ours to write: those of the
-/// message are taken as the upstream's word on the length only.
+/// Writes a response head and returns the body's framing. `body_length` is the length of the body, if known. The
+/// encoder chooses the framing itself and uses the message's framing headers only to learn the length.
 pub(super) fn response_head(
     output: &mut Vec<u8>,
     status: StatusCode,
@@ -114,7 +114,7 @@ pub(super) fn response_head(
     framing
 }
 
-/// A request's head in origin form.
+/// Writes a request head in origin form and returns the body's framing.
 pub(super) fn request_head(
     output: &mut Vec<u8>,
     head: &RequestHead,
@@ -132,7 +132,7 @@ pub(super) fn request_head(
     let framing = if let Some(length) = content_length(&head.headers) {
         Framing::Length(length)
     } else if !has_body {
-        // A body may come with all others, so its absence is said.
+        // Other methods may carry a body, so state explicitly that there is none.
         let bodiless = matches!(
             head.method,
             Method::GET | Method::HEAD | Method::DELETE | Method::TRACE | Method::CONNECT
@@ -162,10 +162,10 @@ pub(super) fn request_head(
     framing
 }
 
-/// A piece of the body.
+/// Writes a chunk of the body.
 ///
 /// # Errors
-/// When it is longer than was announced.
+/// Fails if the body exceeds its declared length.
 pub(super) fn body_chunk(
     output: &mut Vec<u8>,
     framing: &mut Framing,
@@ -185,7 +185,7 @@ pub(super) fn body_chunk(
             Ok(())
         }
         Framing::Chunked => {
-            // An empty chunk would be the end.
+            // An empty chunk would terminate the body.
             if !data.is_empty() {
                 let _ = write!(output, "{:x}\r\n", data.len());
                 output.extend_from_slice(data);
@@ -196,10 +196,10 @@ pub(super) fn body_chunk(
     }
 }
 
-/// The body's end.
+/// Writes the end of the body.
 ///
 /// # Errors
-/// When it is shorter than was announced.
+/// Fails if the body is shorter than its declared length.
 pub(super) fn end(output: &mut Vec<u8>, framing: Framing) -> Result<(), BodyError> {
     match framing {
         Framing::None | Framing::UntilClose | Framing::Length(0) => Ok(()),

@@ -1,5 +1,5 @@
-//! Heads of requests and responses: parsed, limited, and their framing decided without ambiguity (RFC 9112 §6.3;
-//! where it says MAY refuse, we refuse).
+//! HTTP/1.1 head parsing, size limits and framing (RFC 9112 §6.3). Ambiguous framing is rejected wherever the RFC
+//! permits it.
 
 use std::mem::MaybeUninit;
 
@@ -11,19 +11,19 @@ use trireme_proxy_core::headers::Headers;
 
 use super::decode::Decoder;
 
-/// Envoy's default (max_request_headers_kb).
+/// Maximum size of a head. This is Envoy's default for `max_request_headers_kb`.
 pub const MAX_HEAD_BYTES: usize = 60 * 1024;
-/// Envoy's default (max_headers_count).
+/// Maximum number of headers. This is Envoy's default for `max_headers_count`.
 pub const MAX_HEADERS: usize = 100;
 
-/// What a request's head may have.
+/// Limits for a request head.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Bytes.
+    /// Maximum size of the head in bytes.
     pub bytes: usize,
-    /// Headers; never more than [`MAX_HEADERS`] are parsed.
+    /// Maximum number of headers. The parser never accepts more than [`MAX_HEADERS`].
     pub headers: usize,
-    /// HTTP/1.0 is answered.
+    /// True if HTTP/1.0 requests are accepted.
     pub accept_http_10: bool,
 }
 
@@ -37,28 +37,28 @@ impl Default for Limits {
     }
 }
 
-/// Why a head is refused.
+/// The reason that a head is rejected.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum HeadError {
-    /// Answered 431.
+    /// The head exceeds the size limit (status 431).
     #[error("the head is too large")]
     TooLarge,
-    /// Answered 431.
+    /// The head exceeds the header count limit (status 431).
     #[error("the head has too many headers")]
     TooMany,
-    /// Answered 400.
+    /// The head is malformed (status 400).
     #[error("{0}")]
     Malformed(&'static str),
-    /// Answered 501.
+    /// The transfer coding is unsupported (status 501).
     #[error("the transfer coding is not chunked")]
     Coding,
-    /// Answered 426, as Envoy does.
+    /// HTTP/1.0 is disabled (status 426, as in Envoy).
     #[error("HTTP/1.0 is not accepted")]
     Version,
 }
 
 impl HeadError {
-    /// The status that answers it.
+    /// Returns the response status for this error.
     #[must_use]
     pub fn status(&self) -> StatusCode {
         match self {
@@ -70,7 +70,8 @@ impl HeadError {
     }
 }
 
-/// Finds the end of a head without looking at a byte twice, so that a trickle of bytes costs no more than a burst.
+/// Incremental search for the end of a head. It does not rescan bytes, so input that trickles in costs no more than a
+/// burst.
 #[derive(Clone, Copy, Debug)]
 pub struct HeadEnd {
     scanned: usize,
@@ -78,7 +79,7 @@ pub struct HeadEnd {
 }
 
 impl HeadEnd {
-    /// Of a head that may have so many bytes.
+    /// Creates a scanner for a head of at most `max_bytes`.
     #[must_use]
     pub fn new(max_bytes: usize) -> Self {
         Self {
@@ -87,12 +88,12 @@ impl HeadEnd {
         }
     }
 
-    /// Where the head ends that the buffer starts with.
+    /// Returns the length of the head at the start of `buffer`, or `None` if it is incomplete.
     ///
     /// # Errors
-    /// When it is larger than allowed.
+    /// Fails if the head exceeds the size limit.
     pub fn scan(&mut self, buffer: &[u8]) -> Result<Option<usize>, HeadError> {
-        // Empty lines before a request line are skipped by the parser; they are no end.
+        // The parser skips empty lines before the request line, so they do not end the head.
         let start = buffer
             .iter()
             .take_while(|byte| matches!(byte, b'\r' | b'\n'))
@@ -134,10 +135,10 @@ impl HeadEnd {
     }
 }
 
-/// Goes on, sixteen bytes at a time, as long as no line among them can be empty.
+/// Skips ahead 16 bytes at a time while those bytes cannot contain an empty line.
 fn skip_lines(buffer: &[u8], mut at: usize) -> usize {
     while let Some(bytes) = buffer.get(at..).and_then(<[u8]>::first_chunk::<17>) {
-        // Without branches, so that it becomes a few instructions on vectors.
+        // The loop is branchless so that it compiles to a few SIMD instructions.
         let mut any = false;
         for index in 0..16 {
             let next = bytes[index + 1];
@@ -151,37 +152,37 @@ fn skip_lines(buffer: &[u8], mut at: usize) -> usize {
     at
 }
 
-/// A request's head.
+/// A parsed request head.
 #[derive(Debug)]
 pub struct RequestHead {
-    /// The method.
+    /// Request method.
     pub method: Method,
-    /// The target as sent: a path, `*`, or an absolute URI.
+    /// The request target as sent: a path, `*`, or an absolute URI.
     pub uri: Uri,
-    /// HTTP/1.0, to which no chunks may be sent.
+    /// True for HTTP/1.0 clients, which must not be sent chunked responses.
     pub http_10: bool,
-    /// The headers, framing ones included.
+    /// All headers, including the framing headers.
     pub headers: Headers,
-    /// How the body is framed.
+    /// Decoder for the body's framing.
     pub body: Decoder,
-    /// The client waits for 100 (Continue).
+    /// True if the client waits for 100 (Continue).
     pub expects_continue: bool,
-    /// The client asks to close after the response.
+    /// True if the connection must close after the response.
     pub close: bool,
-    /// The client asks for another protocol.
+    /// True if the client requests a protocol upgrade.
     pub upgrade: bool,
 }
 
-/// A response's head.
+/// A parsed response head.
 #[derive(Debug)]
 pub struct ResponseHead {
-    /// The status.
+    /// Response status.
     pub status: StatusCode,
-    /// The headers, framing ones included.
+    /// All headers, including the framing headers.
     pub headers: Headers,
-    /// How the body is framed.
+    /// Decoder for the body's framing.
     pub body: Decoder,
-    /// The connection cannot be used again.
+    /// True if the connection cannot be reused.
     pub close: bool,
 }
 
@@ -202,7 +203,8 @@ fn headers_from(head: &Bytes, parsed: &[httparse::Header<'_>]) -> Result<Headers
     for header in parsed {
         let name = HeaderName::from_bytes(header.name.as_bytes())
             .map_err(|_| HeadError::Malformed("a header's name is malformed"))?;
-        // SAFETY: the parser lets the same octets pass as a value may have, which a test tries for each.
+        // SAFETY: `httparse` accepts exactly the bytes that are valid in a `HeaderValue`. A test checks this for every
+        // byte.
         let value =
             unsafe { HeaderValue::from_maybe_shared_unchecked(head.slice_ref(header.value)) };
         headers.append(name, value);
@@ -210,28 +212,29 @@ fn headers_from(head: &Bytes, parsed: &[httparse::Header<'_>]) -> Result<Headers
     Ok(headers)
 }
 
-/// Room for the headers that a proxy adds, so that the list does not grow again.
+/// Extra capacity for headers that the proxy adds, which avoids a reallocation.
 const SPARE_HEADERS: usize = 8;
 
-/// The members of a header that is a list.
+/// Returns the elements of a comma-separated list header.
 fn tokens<'a>(headers: &'a Headers, name: &'a HeaderName) -> impl Iterator<Item = &'a [u8]> {
     let values = headers.get_all(name).map(HeaderValue::as_bytes);
     let parts = values.flat_map(|value| value.split(|byte| *byte == b','));
     parts.map(<[u8]>::trim_ascii)
 }
 
-/// Whether a list header has a token.
+/// Returns true if a list header contains `token`, ignoring case.
 #[must_use]
 pub fn has_token(headers: &Headers, name: &HeaderName, token: &str) -> bool {
     tokens(headers, name).any(|part| part.eq_ignore_ascii_case(token.as_bytes()))
 }
 
-/// Headers that one Connection may name: more are refused, as Envoy does.
+/// A `Connection` header that lists this many header names or more is rejected, as in Envoy.
 const MAX_CONNECTION_TOKENS: usize = 10;
-/// What a proxy tells the next of the client: whoever could have it removed would be taken for another.
+/// Headers that `Connection` must not list. They identify the client to the next hop, so a client that had them
+/// stripped could be mistaken for another.
 const PROTECTED_HEADERS: [&str; 3] = ["x-forwarded-for", "x-forwarded-host", "x-forwarded-proto"];
 
-/// Whether Connection names nothing that a client may not take away from those behind.
+/// Returns true if `Connection` lists only headers that a client is allowed to have stripped.
 fn connection_header_is_valid(headers: &Headers) -> bool {
     for (index, name) in tokens(headers, &CONNECTION).enumerate() {
         let forwarded = PROTECTED_HEADERS
@@ -271,7 +274,7 @@ fn framing(headers: &Headers) -> Result<Framing, HeadError> {
             if digits.is_empty() || digits.len() > 19 || !digits.iter().all(u8::is_ascii_digit) {
                 return Err(HeadError::Malformed("Content-Length is not a number"));
             }
-            // 19 digits always fit.
+            // 19 digits always fit in a `u64`.
             Ok(Framing::Length(digits.iter().fold(0, |length, digit| {
                 length * 10 + u64::from(digit - b'0')
             })))
@@ -280,10 +283,10 @@ fn framing(headers: &Headers) -> Result<Framing, HeadError> {
     }
 }
 
-/// Parses a request's head that [`HeadEnd`] found to be whole and [`take`] took off the buffer.
+/// Parses a complete request head, as delimited by [`HeadEnd`] and removed from the buffer by [`take`].
 ///
 /// # Errors
-/// When it is to be refused; the connection is of no further use then.
+/// Fails if the request must be rejected. The connection must then be closed.
 pub fn request(head: &Bytes, limits: &Limits) -> Result<RequestHead, HeadError> {
     let mut storage = [const { MaybeUninit::uninit() }; MAX_HEADERS];
     let mut parsed = httparse::Request::new(&mut []);
@@ -357,7 +360,8 @@ pub fn request(head: &Bytes, limits: &Limits) -> Result<RequestHead, HeadError> 
     })
 }
 
-/// Takes the wish for 100 (Continue) out of the headers: it is fulfilled here, and the upstream asked nothing.
+/// Removes `Expect: 100-continue` and returns true if it was present. The proxy sends the 100 response itself and does
+/// not forward the expectation.
 pub fn take_expect_continue(headers: &mut Headers) -> bool {
     let expects = headers
         .get(EXPECT)
@@ -368,7 +372,8 @@ pub fn take_expect_continue(headers: &mut Headers) -> bool {
     expects
 }
 
-/// A target in which clients such as Prometheus' left what a URI has in escaped form only, as browsers escape it.
+/// Percent-encodes, as browsers do, characters that are invalid in a URI but that some clients, such as Prometheus',
+/// leave unescaped.
 #[must_use]
 pub fn escape_target(target: &[u8]) -> Bytes {
     let mut escaped = BytesMut::with_capacity(target.len() + 16);
@@ -384,7 +389,7 @@ pub fn escape_target(target: &[u8]) -> Bytes {
     escaped.freeze()
 }
 
-/// Takes so many bytes off the buffer.
+/// Removes the first `length` bytes from `buffer` and returns them.
 #[must_use]
 pub fn take(buffer: &mut BytesMut, length: usize) -> Bytes {
     if length == buffer.len() {
@@ -394,10 +399,10 @@ pub fn take(buffer: &mut BytesMut, length: usize) -> Bytes {
     }
 }
 
-/// Parses a response's head likewise. `to` is the request's method.
+/// Parses a complete response head. `request_method` is the method of the corresponding request.
 ///
 /// # Errors
-/// When it is not HTTP/1, or ambiguous.
+/// Fails if the head is not valid HTTP/1 or its framing is ambiguous.
 pub fn response(head: &Bytes, request_method: &Method) -> Result<ResponseHead, HeadError> {
     let mut storage = [const { MaybeUninit::uninit() }; MAX_HEADERS];
     let mut parsed = httparse::Response::new(&mut []);
@@ -418,7 +423,7 @@ pub fn response(head: &Bytes, request_method: &Method) -> Result<ResponseHead, H
         StatusCode::from_u16(code).map_err(|_| HeadError::Malformed("the status is malformed"))?;
     let headers = headers_from(head, parsed.headers)?;
     let framing = framing(&headers)?;
-    // Neither has a body (RFC 9110, 8.6): who says otherwise means to be read in two ways.
+    // 1xx and 204 responses have no body (RFC 9110 §8.6). Declaring one makes the framing ambiguous.
     if (status.is_informational() || status == StatusCode::NO_CONTENT)
         && matches!(framing, Framing::Chunked | Framing::Length(1..))
     {

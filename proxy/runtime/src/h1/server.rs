@@ -1,4 +1,5 @@
-//! One connection from a client: requests one after the other, each answered before the next is read.
+//! HTTP/1.1 downstream connection. Requests are served sequentially: each response is written before the next request
+//! is read.
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -25,37 +26,37 @@ use crate::net::Stream;
 use crate::poll_on_wake::PollOnWake;
 use crate::tunnel;
 
-/// A head must be complete this long after its first byte. Envoy has no such limit by default; slow heads are an
-/// attack, and no client takes a minute.
+/// Time allowed between the first and the last byte of a request head. Envoy has no such limit by default. It guards
+/// against slowloris attacks, and legitimate clients never need a minute.
 pub const HEAD_TIMEOUT: Duration = Duration::from_secs(60);
-/// What a client may send ahead of its turn; more waits in the kernel.
+/// Maximum amount of pipelined data that is read ahead. The rest stays in the kernel's buffer.
 const MAX_READ_AHEAD_BYTES: usize = 64 * 1024;
-/// A body's pieces are gathered up to this much before they are written.
+/// Body chunks are coalesced up to this size before they are written.
 const WRITE_COALESCE_BYTES: usize = 16 * 1024;
-/// How long a refused client may go on sending before the connection is reset (Envoy's delayed close).
+/// How long input is drained after the final response before the connection is reset (Envoy's delayed close).
 const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
-/// How much of it is read meanwhile.
+/// Maximum number of bytes that are drained during a delayed close.
 const MAX_LINGER_BYTES: usize = 1024 * 1024;
 
-/// A request as it came.
+/// A request as received from the client.
 pub struct Request {
-    /// Its method.
+    /// Request method.
     pub method: Method,
-    /// Its target.
+    /// Request target.
     pub uri: Uri,
-    /// Its headers.
+    /// Request headers.
     pub headers: Headers,
-    /// Its body.
+    /// Request body.
     pub body: Body,
 }
 
-/// What answers a request.
+/// A handler's result for one request.
 pub struct Reply {
-    /// The response.
+    /// The response to send.
     pub response: Response,
-    /// With status 101: the upstream's connection and what was read of it.
+    /// For status 101, the upstream connection and the bytes already read from it.
     pub upgrade: Option<(Stream, BytesMut)>,
-    /// Close the connection after this.
+    /// True if the connection must close after this response.
     pub close: bool,
 }
 
@@ -69,16 +70,16 @@ impl From<Response> for Reply {
     }
 }
 
-/// What ended a connection.
+/// The reason that a connection ended.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Ended {
-    /// The client or we closed it between requests.
+    /// The client or the proxy closed the connection between requests.
     Closed,
-    /// It was refused.
+    /// A request head was rejected.
     Refused(HeadError),
-    /// It was idle for too long, or too slow.
+    /// The idle timeout or the head timeout expired.
     TimedOut,
-    /// It became a tunnel, which ended.
+    /// The connection was upgraded to a tunnel, which has ended.
     Upgraded,
     /// A message could not be completed.
     Aborted,
@@ -89,11 +90,12 @@ struct Shared {
     decoder: Decoder,
     expects_continue: bool,
     failed: Option<BodyError>,
-    /// Bodies of earlier requests must not read this one's.
+    /// Sequence number of the current request. It stops the body of an earlier request from reading this request's
+    /// data.
     sequence: u64,
 }
 
-/// A request's body.
+/// An HTTP/1.1 request body.
 pub struct Incoming {
     shared: Rc<RefCell<Shared>>,
     sequence: u64,
@@ -137,7 +139,7 @@ impl Shared {
         error
     }
 
-    /// Ready when the client is gone. Reads ahead meanwhile, but only so much.
+    /// Returns `Ready` when the client disconnects. Meanwhile it reads ahead, up to `MAX_READ_AHEAD_BYTES`.
     fn poll_disconnected(&mut self, context: &mut Context<'_>) -> Poll<()> {
         while self.transport.input.len() < MAX_READ_AHEAD_BYTES {
             match ready!(self.transport.poll_fill(context)) {
@@ -171,19 +173,19 @@ impl Incoming {
     }
 }
 
-/// How a connection is served.
+/// Settings for a downstream connection.
 pub struct Options {
-    /// A connection without a request is closed after this long.
+    /// Time after which a connection with no active request is closed.
     pub idle_timeout: Option<Duration>,
-    /// After an upgrade, a connection on which nothing moves is closed after this long.
+    /// Time after which an upgraded connection with no traffic is closed.
     pub tunnel_idle_timeout: Option<Duration>,
-    /// Requests after which it is closed.
+    /// Number of requests after which the connection is closed.
     pub max_requests: Option<u64>,
-    /// Says when to ask clients to go.
+    /// Signal to drain the connection.
     pub drain: Drain,
-    /// The value of `server` in replies of our own.
+    /// Value of the `server` header in local replies.
     pub server_name: HeaderValue,
-    /// What heads may have.
+    /// Limits for request heads.
     pub limits: head::Limits,
 }
 
@@ -241,7 +243,7 @@ async fn read_head(
     .await
 }
 
-/// Runs the handler until it answers, or the client is gone.
+/// Runs the handler until it returns a reply. Returns `None` if the client disconnects or the request body fails first.
 async fn run_handler<F: Future<Output = Reply>>(
     shared: &Rc<RefCell<Shared>>,
     handling: F,
@@ -289,7 +291,7 @@ async fn write_body(shared: &Rc<RefCell<Shared>>, mut framing: Framing, mut body
                     return Poll::Ready(Written::Complete);
                 }
             }
-            // Not borrowed: the body may be the request's own, echoed.
+            // `shared` must not be borrowed here: the response body may be the request body, echoed.
             match Pin::new(&mut body).poll_frame(context) {
                 Poll::Ready(Some(Ok(frame))) => {
                     if let Ok(data) = frame.into_data()
@@ -310,7 +312,7 @@ async fn write_body(shared: &Rc<RefCell<Shared>>, mut framing: Framing, mut body
                     complete = true;
                 }
                 Poll::Ready(Some(Err(_))) => {
-                    // What was promised cannot be kept: the reset connection tells the client.
+                    // The response cannot be completed. Resetting the connection signals that to the client.
                     let _ = shared.borrow_mut().transport.poll_flush(context);
                     return Poll::Ready(Written::Aborted);
                 }
@@ -330,8 +332,8 @@ async fn write_body(shared: &Rc<RefCell<Shared>>, mut framing: Framing, mut body
     .await
 }
 
-/// Lets the client read the last response before the connection goes, though it still sends: closing with unread
-/// input would reset it.
+/// Delayed close: drains input so that a client that is still sending can read the last response. Closing with unread
+/// input would reset the connection.
 async fn linger(shared: &Rc<RefCell<Shared>>) {
     let mut read = 0;
     let closing = std::future::poll_fn(|context| {
@@ -353,7 +355,7 @@ async fn linger(shared: &Rc<RefCell<Shared>>) {
     let _ = tokio::time::timeout(LINGER_TIMEOUT, closing).await;
 }
 
-/// The reply to what could not be understood, as Envoy words it.
+/// Sends Envoy's error response for a malformed request and closes the connection.
 async fn reject(shared: &Rc<RefCell<Shared>>, status: StatusCode, options: &Options) {
     let body = status.canonical_reason().unwrap_or_default();
     let mut headers = Headers::new();
@@ -474,7 +476,7 @@ where
                 &mut tunnel::NoopCounter,
             )
             .await;
-            // The exchange that the body belongs to ends with the tunnel.
+            // Dropping the body ends its exchange, which must last as long as the tunnel.
             drop(body);
             return Ended::Upgraded;
         }

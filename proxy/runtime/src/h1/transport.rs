@@ -1,4 +1,4 @@
-//! A connection's bytes: what was read and not understood yet, what was written and not sent yet.
+//! Buffered connection I/O: input that is not yet parsed and output that is not yet sent.
 
 use std::cell::RefCell;
 use std::io;
@@ -10,28 +10,28 @@ use tokio::io::{AsyncRead as _, AsyncWrite as _, ReadBuf};
 
 use crate::net::Stream;
 
-/// One read takes at most this much. It is a worker's buffer, not a connection's, so it may be large.
+/// Maximum size of one read. The scratch buffer is per worker rather than per connection, so it can be large.
 const READ_BYTES: usize = 64 * 1024;
 
 thread_local! {
     static SCRATCH: RefCell<Box<[u8]>> = RefCell::new(vec![0_u8; READ_BYTES].into_boxed_slice());
 }
 
-/// A connection with its buffers. Both are empty, and own no memory, while it is idle.
+/// A connection with its input and output buffers. Neither holds memory while the connection is idle.
 pub struct Transport {
     io: Stream,
-    /// Read and not understood yet.
+    /// Bytes that have been read but not yet parsed.
     pub input: BytesMut,
-    /// To be written.
+    /// Bytes that are waiting to be written.
     pub output: Vec<u8>,
     sent: usize,
     flushing: bool,
-    /// The peer will send no more.
+    /// True once the peer has closed its sending side.
     pub ended: bool,
 }
 
 impl Transport {
-    /// Around a connection of which `input` was read already.
+    /// Wraps a connection from which `input` has already been read.
     #[must_use]
     pub fn new(io: Stream, input: BytesMut) -> Self {
         Self {
@@ -44,10 +44,10 @@ impl Transport {
         }
     }
 
-    /// Reads once. 0 says that the peer ended.
+    /// Reads once into `input` and returns the number of bytes, which is 0 at EOF.
     ///
     /// # Errors
-    /// The connection's.
+    /// Returns the connection's I/O error.
     pub fn poll_fill(&mut self, context: &mut Context<'_>) -> Poll<io::Result<usize>> {
         if self.ended {
             return Poll::Ready(Ok(0));
@@ -67,10 +67,10 @@ impl Transport {
         })
     }
 
-    /// Writes what waits.
+    /// Writes all pending output.
     ///
     /// # Errors
-    /// The connection's; `WriteZero` when it takes nothing.
+    /// Returns the connection's I/O error, or `WriteZero` if it accepts no bytes.
     pub fn poll_flush(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         while self.sent < self.output.len() {
             let written =
@@ -86,20 +86,20 @@ impl Transport {
             self.flushing = true;
         }
         if self.flushing {
-            // TLS keeps records of its own.
+            // Flush the stream too, because TLS buffers records internally.
             ready!(Pin::new(&mut self.io).poll_flush(context))?;
             self.flushing = false;
         }
         Poll::Ready(Ok(()))
     }
 
-    /// Bytes that wait to be sent.
+    /// Returns the number of bytes waiting to be sent.
     #[must_use]
     pub fn unsent(&self) -> usize {
         self.output.len() - self.sent
     }
 
-    /// Gives the buffers back: the connection is idle.
+    /// Frees the buffers that are empty. Called when the connection becomes idle.
     pub fn release_buffers(&mut self) {
         if self.input.is_empty() {
             self.input = BytesMut::new();
@@ -109,22 +109,22 @@ impl Transport {
         }
     }
 
-    /// Ends our side.
+    /// Flushes the output and shuts down the write side.
     ///
     /// # Errors
-    /// The connection's.
+    /// Returns the connection's I/O error.
     pub fn poll_shutdown(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(self.poll_flush(context))?;
         Pin::new(&mut self.io).poll_shutdown(context)
     }
 
-    /// Drops what was read, to find out when the peer has ended.
+    /// Discards buffered input, so that reading can continue until EOF.
     pub fn discard(&mut self) {
         let length = self.input.len();
         self.input.advance(length);
     }
 
-    /// The connection, what was read of it, and what is still to be sent on it.
+    /// Returns the connection, its unparsed input and its unsent output.
     #[must_use]
     pub fn into_parts(mut self) -> (Stream, BytesMut, Vec<u8>) {
         self.output.drain(..self.sent);

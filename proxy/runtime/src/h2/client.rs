@@ -1,5 +1,5 @@
-//! A connection to an upstream. Whoever has a request writes it into the connection's output and waits for the head of
-//! its response; one task reads and writes for all of them.
+//! HTTP/2 upstream connection. Each request's task encodes the request into the connection's output buffer and waits
+//! for the response head. A single driver task performs the socket I/O for all streams.
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -28,31 +28,31 @@ use crate::h1::Transport;
 use crate::h1::head::{MAX_HEAD_BYTES, MAX_HEADERS};
 use crate::net::Stream;
 
-/// Reads in one turn, so that others on the worker have theirs.
+/// Maximum number of reads per poll, so that other tasks on the worker are not starved.
 const MAX_READS_PER_POLL: u32 = 4;
 /// How long an upstream may leave its connection window empty before the connection counts as stalled. It is longer than
 /// a usual round trip; a false positive costs one more connection.
 const WINDOW_STALL_THRESHOLD: Duration = Duration::from_millis(250);
 
-/// Sends requests on a connection.
+/// Handle for sending requests on a connection.
 #[derive(Clone)]
 pub struct Sender(Shared);
 
 impl Drop for Sender {
     fn drop(&mut self) {
-        // The driver ends with the last of them.
+        // Wake the driver, which exits once the last handle is gone.
         self.0.borrow_mut().wake_driver();
     }
 }
 
-/// Drives a connection; it must be polled.
+/// Future that performs a connection's I/O. It must be polled.
 pub struct Driver {
     shared: Shared,
     clock: Timers,
     coalescer: WriteCoalescer,
 }
 
-/// Starts HTTP/2 towards an upstream. The driver must be spawned.
+/// Starts an HTTP/2 connection to an upstream. The caller must spawn the returned driver.
 #[must_use]
 pub fn connect(io: Stream, http2: &Http2Options) -> (Sender, Driver) {
     let options = Options {
@@ -82,41 +82,41 @@ pub fn connect(io: Stream, http2: &Http2Options) -> (Sender, Driver) {
     (Sender(shared), driver)
 }
 
-/// A response whose body follows.
+/// An upstream response whose head has arrived and whose body is still streaming.
 pub struct Received {
-    /// Its status.
+    /// Response status.
     pub status: StatusCode,
-    /// Its headers.
+    /// Response headers.
     pub headers: Headers,
-    /// Its body.
+    /// Response body.
     pub body: Body,
 }
 
-/// Why there is no response.
+/// The reason that a request got no response.
 #[derive(Clone, Copy, Debug, thiserror::Error, PartialEq, Eq)]
 pub enum SendError {
-    /// The stream ended before its time.
+    /// The stream ended prematurely.
     #[error("the stream ended: {0}")]
     Lost(Lost),
-    /// The request's own body failed.
+    /// Reading the request body failed.
     #[error("failed to read the request body")]
     Request,
 }
 
-/// A request under way.
+/// An in-flight request. Resolves to the response head.
 pub struct Sending {
     stream: Option<(Handle, Option<Outgoing>)>,
 }
 
 impl Sender {
-    /// Whether requests can be sent still.
+    /// Returns true if the connection accepts new requests.
     #[must_use]
     pub fn is_open(&self) -> bool {
         self.0.borrow().is_open()
     }
 
-    /// Returns whether the upstream withholds its connection window, so that no request body can be sent. Many servers do
-    /// that while a single handler is not reading its request.
+    /// Returns true if the upstream withholds its connection window, so that no request body can be sent. Many servers
+    /// do that while a single handler is not reading its request.
     pub(crate) fn is_stalled(&self) -> bool {
         let since = self.0.borrow().exhausted_since;
         since.is_some_and(|since| since.elapsed() >= WINDOW_STALL_THRESHOLD)
@@ -128,10 +128,10 @@ impl Sender {
         self.0.borrow().max_streams()
     }
 
-    /// Sends a request, with one header more that concerns this hop only. Dropping what is returned cancels it.
+    /// Sends a request, with an optional `extra` hop-by-hop header. Dropping the returned future cancels the request.
     ///
     /// # Errors
-    /// Gives the body back where the connection takes no requests any more.
+    /// Returns the body if the connection does not accept new requests.
     pub fn send(
         &self,
         head: &RequestHead,
@@ -150,7 +150,7 @@ impl Sender {
         let at = frame::begin_headers(output);
         encoder.begin(output);
         encoder.method(output, &head.method);
-        // Without a path of its own (RFC 9113 §8.5).
+        // CONNECT requests have no `:scheme` or `:path` (RFC 9113 §8.5).
         if head.method != Method::CONNECT {
             encoder.scheme(output, https);
             encoder.path(output, head.path.as_str().as_bytes());
@@ -202,7 +202,7 @@ impl Future for Sending {
                     this.stream = None;
                     return Poll::Ready(Err(SendError::Request));
                 }
-                // The response says what became of it.
+                // The body is sent or the stream has failed. Polling the response head reports the outcome.
                 Poll::Ready(_) => *outgoing = None,
                 Poll::Pending => {}
             }
@@ -230,7 +230,7 @@ impl Future for Sending {
 }
 
 impl Driver {
-    /// Returns the same as [`Sender::max_streams`].
+    /// Returns the upstream's limit of concurrent streams, like [`Sender::max_streams`].
     pub(crate) fn max_streams(&self) -> Option<u32> {
         self.shared.borrow().max_streams()
     }
@@ -248,7 +248,7 @@ impl Driver {
                     return Poll::Ready(());
                 }
                 Poll::Ready(Err(_)) => {
-                    // What is wrong is told, where the upstream listens still.
+                    // Try to send the queued GOAWAY, in case the upstream is still reading.
                     let _ = connection.poll_flush(context);
                     return Poll::Ready(());
                 }
@@ -264,7 +264,7 @@ impl Driver {
             {
                 return Poll::Ready(());
             }
-            // Nobody else has it, and nobody can send on it any more.
+            // The driver holds the only reference, so no new requests can be sent.
             let unreferenced = Rc::strong_count(&self.shared) == 1;
             if connection.streams.is_empty() && (unreferenced || connection.is_closing()) {
                 return Poll::Ready(());
@@ -300,7 +300,7 @@ impl Future for Driver {
 
 impl Drop for Driver {
     fn drop(&mut self) {
-        // Who waits on it hears that nobody drives it any more.
+        // Fail all remaining streams, because nothing will drive the connection.
         self.shared.borrow_mut().on_eof();
     }
 }

@@ -1,5 +1,6 @@
-//! One connection's state, for either side: its frames, its streams, its windows. Whoever drives the connection reads
-//! and writes; whoever handles a stream takes from it and puts into its output, which is written once all had their turn.
+//! HTTP/2 connection state for both roles: frames, streams and flow-control windows. The driver performs the socket
+//! I/O. Stream handlers consume received data and append to the output buffer, which is flushed after all of them have
+//! been polled.
 
 use std::collections::{HashMap, VecDeque};
 use std::io;
@@ -20,71 +21,72 @@ use crate::h1::Transport;
 
 mod receive;
 
-/// Bytes that wait for the peer before streams have to wait, too.
+/// Amount of unsent output at which streams must wait before sending more DATA.
 pub const MAX_UNSENT_BYTES: usize = 64 * 1024;
-/// With so much unsent nothing more is read: answers to pings and settings are bounded by that.
+/// Amount of unsent output at which reading pauses. This bounds the queued PING and SETTINGS acknowledgements.
 const MAX_UNSENT_CONTROL_BYTES: usize = 256 * 1024;
-/// Streams whose late frames are expected, for we have reset them.
+/// Number of locally reset streams that are remembered so that their late frames can be ignored.
 const MAX_REMEMBERED_RESETS: usize = 1024;
-/// Streams that may end in a period without having been answered and as young as that, beside as many as were answered
-/// (CVE-2023-44487). Envoy closes, too, when half of 500 streams were reset within a second of their beginning.
+/// Rapid Reset limit (CVE-2023-44487): the number of streams per `EARLY_RESET_WINDOW` that may be reset without a
+/// response while younger than that window. Each completed response allows one more. Envoy similarly closes a
+/// connection when half of 500 streams are reset within a second of opening.
 const MAX_EARLY_RESETS: u32 = 250;
 pub(super) const EARLY_RESET_WINDOW: Duration = Duration::from_secs(1);
 
-/// Which side we are.
+/// The local endpoint's role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     /// The peer opens streams.
     Server,
-    /// We do.
+    /// The local endpoint opens streams.
     Client,
 }
 
-/// What we allow.
+/// Local connection settings.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
-    /// Streams at a time that the peer may open.
+    /// Maximum number of concurrent streams that the peer may open.
     pub max_streams: u32,
-    /// A stream's window, bytes.
+    /// Receive window of each stream, in bytes.
     pub stream_window: u32,
-    /// The connection's window, bytes. It is replenished as DATA arrives.
+    /// Receive window of the connection, in bytes. It is replenished as DATA arrives.
     pub connection_window: u32,
-    /// Whether CONNECT with `:protocol` is accepted.
+    /// True if extended CONNECT (with `:protocol`) is accepted.
     pub connect_protocol: bool,
-    /// A head's limits.
+    /// Limits for header blocks.
     pub limits: Limits,
 }
 
-/// Why a connection broke.
+/// The reason that a connection failed.
 #[derive(Clone, Copy, Debug, thiserror::Error, PartialEq, Eq)]
 pub enum Broken {
-    /// The peer's fault.
+    /// The peer violated the protocol.
     #[error("{1} ({0})")]
     Protocol(Reason, &'static str),
-    /// The connection's.
+    /// An I/O error occurred.
     #[error("{0}")]
     Connection(io::ErrorKind),
-    /// The peer does not answer pings.
+    /// The peer did not acknowledge a keepalive PING.
     #[error("timed out waiting for a PING acknowledgement")]
     Silent,
 }
 
-/// What is wrong with a frame.
+/// An error caused by a received frame (RFC 9113 §5.4).
 #[derive(Debug)]
 pub(super) enum FrameError {
-    /// The connection ends.
+    /// A connection error, which closes the connection.
     Connection(Reason, &'static str),
-    /// The stream is reset.
+    /// A stream error, which resets the stream.
     Stream(u32, Reason),
 }
 
-/// A request that arrived.
+/// A newly received request.
 pub struct NewRequest {
-    /// Its stream.
+    /// Stream ID.
     pub stream: u32,
-    /// Its head.
+    /// Request head.
     pub request: message::Request,
-    /// Nothing follows.
+    /// True if the request has no body (END_STREAM was set).
     pub ended: bool,
 }
 
@@ -95,14 +97,14 @@ struct PartialHeaders {
     continuations: u32,
 }
 
-/// What the peer allows.
+/// The peer's settings.
 struct PeerSettings {
     initial_window: i64,
     max_payload: usize,
     max_streams: u32,
 }
 
-/// A connection.
+/// State of one HTTP/2 connection.
 pub struct Connection {
     pub(super) transport: Transport,
     pub(super) role: Role,
@@ -110,16 +112,16 @@ pub struct Connection {
     pub(super) encoder: hpack::Encoder,
     decoder: hpack::Decoder,
     pub(super) streams: HashMap<u32, Stream, FastHashBuilder>,
-    /// Streams that the peer opened and did not reset.
+    /// Number of streams that the peer has opened and not reset.
     open: u32,
     preface: usize,
     settings_received: bool,
-    /// The peer knows our settings.
+    /// True once the peer has acknowledged the local SETTINGS.
     settings_acked: bool,
     partial_headers: Option<PartialHeaders>,
-    /// The newest stream that the peer opened.
+    /// Highest stream ID that the peer has opened.
     pub(super) last_peer_stream: u32,
-    /// The next one of ours; none when all are used up.
+    /// ID of the next locally opened stream, or `None` when IDs are exhausted.
     next: Option<u32>,
     pub(super) send_window: Window,
     /// When `send_window` ran out, if the peer has not replenished it since.
@@ -127,16 +129,16 @@ pub struct Connection {
     /// DATA bytes received since the last connection-level WINDOW_UPDATE.
     unreported: u32,
     peer: PeerSettings,
-    /// Streams that wait until more may be sent.
+    /// Streams that are waiting for the connection window or for output buffer space.
     pub(super) blocked: Vec<u32>,
     /// The stream that sent DATA last. It is woken last, so that a bulk transfer cannot starve the other streams.
     pub(super) last_sender: u32,
     resets: VecDeque<u32>,
     early_resets: u32,
     early_resets_since: Option<Instant>,
-    /// We said that streams beyond this are not served.
+    /// Last stream ID in the GOAWAY that was sent, if any. Higher streams are not served.
     goaway_sent: Option<u32>,
-    /// The peer said that.
+    /// True once the peer has sent GOAWAY.
     goaway_received: bool,
     ping_acked: bool,
     had_input: bool,
@@ -147,7 +149,7 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// A connection that begins; our settings wait in its output.
+    /// Creates a connection and queues its initial SETTINGS.
     #[must_use]
     pub fn new(transport: Transport, role: Role, options: Options) -> Self {
         let mut transport = transport;
@@ -213,9 +215,10 @@ impl Connection {
         }
     }
 
-    // ---- for whoever drives it ----
+    // ---- Driver interface ----
 
-    /// Reads once and understands what came. 0 says that the peer ended; pending also while too much is unsent.
+    /// Reads once and processes the received frames. Returns 0 at EOF. Also returns `Pending` while too much output is
+    /// unsent.
     pub(super) fn poll_read(&mut self, context: &mut Context<'_>) -> Poll<Result<usize, Broken>> {
         if let Some(broken) = self.broken {
             return Poll::Ready(Err(broken));
@@ -236,14 +239,14 @@ impl Connection {
         Poll::Ready(Ok(read))
     }
 
-    /// Nothing is read while the peer takes nothing.
+    /// Returns true if reading is paused because the peer is not consuming the output.
     pub(super) fn is_read_paused(&self) -> bool {
         self.transport.unsent() > MAX_UNSENT_CONTROL_BYTES
     }
 
-    /// Understands what was read.
+    /// Processes all complete frames in the input buffer.
     pub(super) fn process_input(&mut self) -> Result<(), Broken> {
-        // Taken out so that frames can be looked at where they are.
+        // Move the buffer out of `self` so that frames can be parsed in place.
         let mut input = std::mem::take(&mut self.transport.input);
         let mut at = 0;
         let result = self.frames(&input, &mut at);
@@ -289,7 +292,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Writes what waits; streams that waited for that are woken.
+    /// Writes pending output and wakes the streams that were waiting for buffer space.
     pub(super) fn poll_flush(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Broken>> {
         let result = self.transport.poll_flush(context);
         if self.transport.unsent() < MAX_UNSENT_BYTES && self.send_window.available() > 0 {
@@ -301,12 +304,12 @@ impl Connection {
         }
     }
 
-    /// Requests that arrived since.
+    /// Moves newly received requests into `into`.
     pub(super) fn take_requests(&mut self, into: &mut Vec<NewRequest>) {
         into.append(&mut self.new_requests);
     }
 
-    /// While the driver has its turn, it needs no waking.
+    /// Marks the driver as running (`Some`) or parked (`None`). A running driver does not need to be woken.
     pub(super) fn driving(&mut self, context: Option<&mut Context<'_>>) {
         self.driving = context.is_some();
         if let Some(context) = context {
@@ -317,18 +320,18 @@ impl Connection {
         }
     }
 
-    /// Wakes the driver, when something is to be written.
+    /// Wakes the driver so that it writes new output.
     pub(super) fn wake_driver(&mut self) {
         if !self.driving
             && let Some(waker) = &self.driver
         {
-            // Once is enough until it has its turn.
+            // One wake-up is enough until the driver runs again.
             self.driving = true;
             waker.wake_by_ref();
         }
     }
 
-    /// The connection is over: every stream hears it.
+    /// Marks the connection as failed and notifies every stream.
     pub(super) fn fail(&mut self, broken: Broken) -> Broken {
         if self.broken.is_none() {
             self.broken = Some(broken);
@@ -343,12 +346,12 @@ impl Connection {
         broken
     }
 
-    /// The peer ended its side.
+    /// Handles EOF from the peer by failing the connection.
     pub(super) fn on_eof(&mut self) {
         self.fail(Broken::Connection(io::ErrorKind::UnexpectedEof));
     }
 
-    /// Gives buffers back.
+    /// Frees the buffers of an idle connection.
     pub(super) fn release_buffers(&mut self) {
         self.transport.release_buffers();
         if self.streams.is_empty() {
@@ -357,23 +360,24 @@ impl Connection {
         }
     }
 
-    /// Something was read since this was asked last.
+    /// Returns true if any data has been read since the previous call.
     pub(super) fn had_input(&mut self) -> bool {
         std::mem::take(&mut self.had_input)
     }
 
-    /// Asks the peer for a sign of life.
+    /// Queues a keepalive PING.
     pub(super) fn ping(&mut self) {
         self.ping_acked = false;
         frame::put_ping(&mut self.transport.output, *b"trireme\0", false);
     }
 
-    /// The last ping was answered.
+    /// Returns true if the last PING has been acknowledged.
     pub(super) fn ping_acked(&self) -> bool {
         self.ping_acked
     }
 
-    /// Asks the peer to go. First without a limit, and with a ping: what it sent before it heard is served still.
+    /// Starts a graceful shutdown with a GOAWAY for the maximum stream ID and a PING, so that requests already in
+    /// flight are still served.
     pub(super) fn start_drain(&mut self) {
         if self.goaway_sent.is_none() {
             self.goaway_sent = Some(frame::MAX_STREAM);
@@ -386,7 +390,8 @@ impl Connection {
         }
     }
 
-    /// After [`Connection::start_drain`], once the ping is answered: streams from now on are not served.
+    /// Sends the final GOAWAY, after which new streams are not served. Call it once the PING from
+    /// [`Connection::start_drain`] is acknowledged.
     pub(super) fn send_final_goaway(&mut self) {
         if self.goaway_sent == Some(frame::MAX_STREAM) {
             self.goaway_sent = Some(self.last_peer_stream);
@@ -398,7 +403,7 @@ impl Connection {
         }
     }
 
-    /// Whether the peer may not open, and we do not open, further streams.
+    /// Returns true if neither side may open new streams.
     pub(super) fn is_closing(&self) -> bool {
         self.broken.is_some()
             || self.goaway_received
@@ -407,7 +412,7 @@ impl Connection {
                 .is_some_and(|last| last < frame::MAX_STREAM)
     }
 
-    /// What the peer may send on a stream before it knows our settings.
+    /// Returns the stream receive window that applies until the peer acknowledges the local SETTINGS.
     fn early_receive_window(&self) -> i64 {
         i64::from(self.options.stream_window).max(frame::DEFAULT_WINDOW)
     }
@@ -426,9 +431,9 @@ impl Connection {
         )
     }
 
-    // ---- for whoever opens streams ----
+    // ---- Opening streams ----
 
-    /// Whether a stream can be opened.
+    /// Returns true if a new stream can be opened.
     pub(super) fn is_open(&self) -> bool {
         self.broken.is_none() && !self.goaway_received && self.next.is_some()
     }
@@ -438,7 +443,7 @@ impl Connection {
         self.settings_received.then_some(self.peer.max_streams)
     }
 
-    /// Opens a stream for such a request.
+    /// Opens a stream for a request with `method` and returns its ID.
     pub(super) fn open(&mut self, method: Method) -> Option<u32> {
         if !self.is_open() {
             return None;
@@ -452,9 +457,9 @@ impl Connection {
         Some(stream_id)
     }
 
-    // ---- for whoever handles a stream ----
+    // ---- Stream handler interface ----
 
-    /// The most of a stream that may be sent now; 0 makes the stream wait.
+    /// Returns the number of bytes that a stream may send immediately. If it is 0, the stream must wait to be woken.
     pub(super) fn sendable(&mut self, stream_id: u32) -> usize {
         let unsent = self.transport.unsent();
         let Some(stream) = self.streams.get_mut(&stream_id) else {
@@ -464,7 +469,7 @@ impl Connection {
         let buffer_space = MAX_UNSENT_BYTES.saturating_sub(unsent);
         let shared = self.send_window.available().min(buffer_space);
         let limit = own.min(shared).min(self.peer.max_payload);
-        // Its own window wakes it by itself.
+        // A stream that is blocked on its own window is woken by its WINDOW_UPDATE and need not be queued.
         if own > 0 && limit == 0 && !stream.blocked {
             stream.blocked = true;
             self.blocked.push(stream_id);
@@ -508,7 +513,7 @@ impl Connection {
         }
     }
 
-    /// Resets a stream of which somebody may wait for more.
+    /// Resets a stream after a stream error and notifies its handler.
     pub(super) fn reset(&mut self, stream_id: u32, reason: Reason) {
         if let Some(stream) = self.streams.get_mut(&stream_id) {
             if stream.lost.is_some() {
@@ -530,7 +535,8 @@ impl Connection {
         self.wake_driver();
     }
 
-    /// Whoever handled a stream is done with it, or gave it up, then for such a reason.
+    /// Removes a stream whose handler has finished. If the handler had not finished sending, the stream is reset with
+    /// `abort_reason`.
     pub(super) fn release(&mut self, stream_id: u32, abort_reason: Reason) {
         let Some(stream) = self.streams.remove(&stream_id) else {
             return;
@@ -542,7 +548,8 @@ impl Connection {
             if !stream.sent {
                 self.remember_reset(stream_id, abort_reason);
             } else if !stream.received {
-                // A response that does not need the rest of the request (§8.1), or a client that needs no more.
+                // Either the response did not need the rest of the request (§8.1), or the client does not want the rest
+                // of the response.
                 let reason = match self.role {
                     Role::Server => Reason::NO_ERROR,
                     Role::Client => Reason::CANCEL,
@@ -554,12 +561,12 @@ impl Connection {
             }
         }
         if self.streams.is_empty() {
-            // The driver may have waited for that.
+            // The driver may be waiting for the last stream to end.
             self.wake_driver();
         }
     }
 
-    /// One more stream ended before it was answered.
+    /// Counts a stream that was reset before it got a response, and fails if the Rapid Reset limit is exceeded.
     fn early_reset(&mut self) -> Result<(), (Reason, &'static str)> {
         if self.role == Role::Server {
             let now = Instant::now();

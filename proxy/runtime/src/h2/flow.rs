@@ -1,25 +1,25 @@
-//! Windows (RFC 9113 §5.2): how much may be sent until the receiver says that there is room again.
+//! HTTP/2 flow-control windows (RFC 9113 §5.2).
 
 use super::frame::MAX_WINDOW;
 
-/// What may be sent still. A change of settings can make it negative.
+/// A flow-control window: the number of bytes that may still be sent. A SETTINGS change can make it negative.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Window(i64);
 
 impl Window {
-    /// Of so many bytes.
+    /// Creates a window of the given size.
     #[must_use]
     pub fn new(bytes: i64) -> Self {
         Self(bytes)
     }
 
-    /// Bytes that may be sent now.
+    /// Returns the number of bytes that may be sent immediately.
     #[must_use]
     pub fn available(self) -> usize {
         usize::try_from(self.0).unwrap_or(0)
     }
 
-    /// Uses so much of it. Not when there is less.
+    /// Consumes `bytes` from the window. Returns false and changes nothing if the window is too small.
     #[must_use]
     pub fn take(&mut self, bytes: usize) -> bool {
         let Ok(bytes) = i64::try_from(bytes) else {
@@ -32,12 +32,12 @@ impl Window {
         enough
     }
 
-    /// Gives room back that was taken.
+    /// Returns consumed bytes to the window.
     pub fn widen(&mut self, bytes: u32) {
         self.0 += i64::from(bytes);
     }
 
-    /// Changes it as the peer says. Not beyond the largest.
+    /// Adjusts the window by a peer-supplied delta. Returns false and changes nothing if that would exceed the maximum.
     #[must_use]
     pub fn change(&mut self, by: i64) -> bool {
         let changed = self.0 + by;
@@ -49,8 +49,8 @@ impl Window {
     }
 }
 
-/// Adds bytes that were read to those not reported yet. Says what is to be reported when it is half of the window:
-/// seldom enough to cost little, often enough that the sender does not wait.
+/// Adds consumed bytes to `unreported` and returns a WINDOW_UPDATE increment once they reach half the window. That
+/// keeps updates rare without making the sender wait.
 pub fn report(unreported: &mut u32, bytes: usize, window: u32) -> Option<u32> {
     *unreported = unreported.saturating_add(u32::try_from(bytes).unwrap_or(u32::MAX));
     if *unreported == 0 || *unreported < window / 2 {

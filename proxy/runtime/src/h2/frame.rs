@@ -1,19 +1,19 @@
-//! Frames (RFC 9113 §4 and §6): what each begins with, and writing them.
+//! HTTP/2 frame headers, constants and frame encoding (RFC 9113 §4 and §6).
 
-/// What a client's connection begins with.
+/// The client connection preface.
 pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-/// What every frame begins with.
+/// Size of a frame header.
 pub const HEAD_BYTES: usize = 9;
-/// The longest payload that we take, and send: what every peer takes.
+/// Maximum frame payload, in both directions. Every peer must support this size.
 pub const MAX_PAYLOAD_BYTES: usize = 16 * 1024;
-/// The largest window (§6.9.1).
+/// Maximum flow-control window (§6.9.1).
 pub const MAX_WINDOW: i64 = (1 << 31) - 1;
-/// The last identifier of a stream.
+/// Maximum stream ID.
 pub const MAX_STREAM: u32 = (1 << 31) - 1;
-/// A window before anything is said of it.
+/// Initial flow-control window, before any SETTINGS or WINDOW_UPDATE.
 pub const DEFAULT_WINDOW: i64 = 65_535;
 
-/// Kinds of frames.
+/// Frame types.
 pub mod kind {
     pub const DATA: u8 = 0;
     pub const HEADERS: u8 = 1;
@@ -27,7 +27,7 @@ pub mod kind {
     pub const CONTINUATION: u8 = 9;
 }
 
-/// Flags of frames.
+/// Frame flags.
 pub mod flag {
     pub const END_STREAM: u8 = 0x1;
     pub const ACK: u8 = 0x1;
@@ -36,7 +36,7 @@ pub mod flag {
     pub const PRIORITY: u8 = 0x20;
 }
 
-/// Settings.
+/// SETTINGS parameter identifiers.
 pub mod setting {
     pub const HEADER_TABLE_SIZE: u16 = 1;
     pub const ENABLE_PUSH: u16 = 2;
@@ -47,7 +47,7 @@ pub mod setting {
     pub const ENABLE_CONNECT_PROTOCOL: u16 = 8;
 }
 
-/// Why a stream or a connection ends (§7).
+/// Error code of a RST_STREAM or GOAWAY frame (§7).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Reason(pub u32);
 
@@ -90,21 +90,21 @@ impl std::fmt::Display for Reason {
     }
 }
 
-/// What a frame begins with.
+/// A frame header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Head {
-    /// The payload's octets.
+    /// Payload length in bytes.
     pub length: usize,
-    /// One of [`kind`], or one that is not known.
+    /// Frame type: a constant from [`kind`], or an unknown value.
     pub kind: u8,
-    /// Of [`flag`].
+    /// Bit set of [`flag`] constants.
     pub flags: u8,
-    /// The stream; 0 is the connection.
+    /// Stream ID, or 0 for the connection.
     pub stream: u32,
 }
 
 impl Head {
-    /// Reads one.
+    /// Parses a frame header.
     #[must_use]
     pub fn read(bytes: &[u8; HEAD_BYTES]) -> Self {
         let [a, b, c, kind, flags, stream @ ..] = *bytes;
@@ -112,22 +112,23 @@ impl Head {
             length: usize::from(a) << 16 | usize::from(b) << 8 | usize::from(c),
             kind,
             flags,
-            // The first bit is reserved and passed over.
+            // The top bit is reserved and ignored.
             stream: u32::from_be_bytes(stream) & MAX_STREAM,
         }
     }
 
-    /// Whether it has a flag.
+    /// Returns true if `flag` is set.
     #[must_use]
     pub fn has(&self, flag: u8) -> bool {
         self.flags & flag != 0
     }
 }
 
-/// Room that most heads fit into, so that a buffer grows once.
+/// Capacity reserved for a header block. Most blocks fit, so the buffer grows only once.
 const HEADER_BLOCK_CAPACITY: usize = 512;
 
-/// Begins HEADERS; the block follows, then [`finish_headers`], which needs what this returns.
+/// Reserves the header of a HEADERS frame and returns its offset. The caller appends the header block and passes the
+/// offset to [`finish_headers`].
 #[must_use]
 pub fn begin_headers(out: &mut Vec<u8>) -> usize {
     out.reserve(HEADER_BLOCK_CAPACITY);
@@ -136,15 +137,15 @@ pub fn begin_headers(out: &mut Vec<u8>) -> usize {
     at
 }
 
-/// Writes a frame's beginning.
+/// Writes a frame header.
 pub fn put_head(out: &mut Vec<u8>, length: usize, kind: u8, flags: u8, stream: u32) {
-    // No payload of ours is longer than MAX_PAYLOAD_BYTES.
+    // Outgoing payloads never exceed `MAX_PAYLOAD_BYTES`, so the length fits in 24 bits.
     let [_, a, b, c] = u32::try_from(length).unwrap_or(0).to_be_bytes();
     let [d, e, f, g] = stream.to_be_bytes();
     out.extend_from_slice(&[a, b, c, kind, flags, d, e, f, g]);
 }
 
-/// SETTINGS of ours.
+/// Writes a SETTINGS frame.
 pub fn put_settings(out: &mut Vec<u8>, settings: &[(u16, u32)]) {
     put_head(out, settings.len() * 6, kind::SETTINGS, 0, 0);
     for (name, value) in settings {
@@ -153,33 +154,33 @@ pub fn put_settings(out: &mut Vec<u8>, settings: &[(u16, u32)]) {
     }
 }
 
-/// RST_STREAM
+/// Writes a RST_STREAM frame.
 pub fn put_reset(out: &mut Vec<u8>, stream: u32, reason: Reason) {
     put_head(out, 4, kind::RST_STREAM, 0, stream);
     out.extend_from_slice(&reason.0.to_be_bytes());
 }
 
-/// WINDOW_UPDATE
+/// Writes a WINDOW_UPDATE frame.
 pub fn put_window_update(out: &mut Vec<u8>, stream: u32, bytes: u32) {
     put_head(out, 4, kind::WINDOW_UPDATE, 0, stream);
     out.extend_from_slice(&bytes.to_be_bytes());
 }
 
-/// PING
+/// Writes a PING frame or its acknowledgement.
 pub fn put_ping(out: &mut Vec<u8>, payload: [u8; 8], ack: bool) {
     put_head(out, 8, kind::PING, if ack { flag::ACK } else { 0 }, 0);
     out.extend_from_slice(&payload);
 }
 
-/// GOAWAY
+/// Writes a GOAWAY frame.
 pub fn put_goaway(out: &mut Vec<u8>, last: u32, reason: Reason) {
     put_head(out, 8, kind::GOAWAY, 0, 0);
     out.extend_from_slice(&last.to_be_bytes());
     out.extend_from_slice(&reason.0.to_be_bytes());
 }
 
-/// Turns the block that was written after a HEADERS frame's beginning, which stands at `at`, into frames: one mostly,
-/// CONTINUATION where it is longer.
+/// Completes the HEADERS frame reserved at offset `at`. A block that exceeds the frame size is split into CONTINUATION
+/// frames.
 pub fn finish_headers(out: &mut Vec<u8>, at: usize, stream: u32, end_stream: bool) {
     let end = if end_stream { flag::END_STREAM } else { 0 };
     let length = out.len() - at - HEAD_BYTES;

@@ -1,5 +1,5 @@
-//! HPACK (RFC 7541): header fields as HTTP/2 has them. Fields are understood once, when they enter the dynamic table;
-//! a reference to one costs a clone.
+//! HPACK header compression (RFC 7541). A field is parsed once, when it enters the dynamic table, so an indexed
+//! reference only costs a clone.
 
 mod decode;
 mod encode;
@@ -17,55 +17,55 @@ pub use huffman::{decode as huffman_decode, encode as huffman_encode};
 
 use crate::h1::head::escape_target;
 
-/// The dynamic table of each direction: the protocol's default, which both sides may count on.
+/// Size of the dynamic table in each direction. This is the protocol's default, which both sides support.
 pub const TABLE_BYTES: usize = 4096;
-/// What a field costs beyond its bytes (RFC 7541 §4.1).
+/// Per-field overhead in size calculations (RFC 7541 §4.1).
 pub const FIELD_OVERHEAD_BYTES: usize = 32;
 
-/// A field's name.
+/// A parsed field name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Name {
-    /// `:method`
+    /// The `:method` pseudo-header.
     Method,
-    /// `:scheme`
+    /// The `:scheme` pseudo-header.
     Scheme,
-    /// `:authority`
+    /// The `:authority` pseudo-header.
     Authority,
-    /// `:path`
+    /// The `:path` pseudo-header.
     Path,
-    /// `:protocol` (RFC 8441)
+    /// The `:protocol` pseudo-header (RFC 8441).
     Protocol,
-    /// `:status`
+    /// The `:status` pseudo-header.
     Status,
-    /// A header's.
+    /// A regular header name.
     Header(HeaderName),
-    /// None that HTTP knows.
+    /// A name that is not valid in HTTP/2.
     Malformed,
 }
 
-/// A field that was understood.
+/// A parsed header field.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Field {
-    /// `:method`
+    /// The `:method` pseudo-header.
     Method(Method),
-    /// `:scheme`, in lower case.
+    /// The `:scheme` pseudo-header, in lower case.
     Scheme(HeaderValue),
-    /// `:authority`
+    /// The `:authority` pseudo-header.
     Authority(HeaderValue),
-    /// `:path`
+    /// The `:path` pseudo-header.
     Path(PathAndQuery),
-    /// `:protocol`
+    /// The `:protocol` pseudo-header.
     Protocol(HeaderValue),
-    /// `:status`
+    /// The `:status` pseudo-header.
     Status(StatusCode),
-    /// A header.
+    /// A regular header.
     Header(HeaderName, HeaderValue),
-    /// Not HTTP: the message that has it is refused, the connection goes on (RFC 9113 §8.1.1).
+    /// An invalid field. Its message is rejected, but the connection stays open (RFC 9113 §8.1.1).
     Malformed(Name),
 }
 
 impl Name {
-    /// Reads a name.
+    /// Parses a field name.
     #[must_use]
     pub fn read(bytes: &[u8]) -> Self {
         match bytes {
@@ -75,13 +75,13 @@ impl Name {
             b":path" => Self::Path,
             b":protocol" => Self::Protocol,
             b":status" => Self::Status,
-            // Upper case is refused, too (RFC 9113 §8.2.1).
+            // Upper-case names are also invalid (RFC 9113 §8.2.1).
             _ => HeaderName::from_lowercase(bytes).map_or(Self::Malformed, Self::Header),
         }
     }
 }
 
-/// A value as RFC 9113 §8.2.1 has it: no control characters, no white space around it.
+/// Parses a field value. RFC 9113 §8.2.1 forbids control characters and leading or trailing whitespace.
 fn value(bytes: &[u8]) -> Option<HeaderValue> {
     let blank = |byte: Option<&u8>| matches!(byte, Some(b' ' | b'\t'));
     if blank(bytes.first()) || blank(bytes.last()) {
@@ -95,7 +95,7 @@ fn authority(bytes: &[u8]) -> Option<HeaderValue> {
         return Some(HeaderValue::from_static(""));
     }
     let value = value(bytes)?;
-    // Who is asked for never names a user (RFC 9113 §8.3.1).
+    // `:authority` must not contain userinfo (RFC 9113 §8.3.1).
     if bytes.contains(&b'@') {
         return None;
     }
@@ -103,7 +103,7 @@ fn authority(bytes: &[u8]) -> Option<HeaderValue> {
 }
 
 fn path(bytes: &[u8]) -> Option<PathAndQuery> {
-    // Empty is no path; a fragment is no part of one.
+    // `:path` must not be empty or contain a fragment.
     if bytes.is_empty() || bytes.contains(&b'#') {
         return None;
     }
@@ -120,7 +120,7 @@ fn scheme(bytes: &[u8]) -> Option<HeaderValue> {
 }
 
 impl Field {
-    /// Reads a value under a name.
+    /// Parses `bytes` as the value of the field `name`.
     #[must_use]
     pub fn read(name: &Name, bytes: &[u8]) -> Self {
         let field = match name {
@@ -139,7 +139,7 @@ impl Field {
         field.unwrap_or_else(|| Self::Malformed(name.clone()))
     }
 
-    /// Its name.
+    /// Returns the field's name.
     #[must_use]
     pub fn name(&self) -> Name {
         match self {
@@ -220,7 +220,7 @@ const STATIC: [(&str, &str); 61] = [
     ("www-authenticate", ""),
 ];
 
-/// A field in a table, with what it costs there.
+/// A table entry: a field and the lengths that determine its size.
 #[derive(Clone, Debug)]
 struct Entry {
     field: Field,
@@ -234,7 +234,7 @@ impl Entry {
     }
 }
 
-/// The static table, understood.
+/// The static table with its fields parsed.
 static STATIC_ENTRIES: LazyLock<Vec<Entry>> = LazyLock::new(|| {
     let entry = |(name, value): &(&str, &str)| Entry {
         field: Field::read(&Name::read(name.as_bytes()), value.as_bytes()),

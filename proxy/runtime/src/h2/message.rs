@@ -1,4 +1,5 @@
-//! From header fields to messages: what RFC 9113 §8 refuses is refused here, before anything is decided on it.
+//! Builds HTTP/2 requests, responses and trailers from header fields. Messages that are malformed under RFC 9113 §8 are
+//! rejected here, before routing.
 
 use http::header::{CONNECTION, CONTENT_LENGTH, COOKIE, HOST, TE, TRANSFER_ENCODING, UPGRADE};
 use http::uri::PathAndQuery;
@@ -7,22 +8,22 @@ use trireme_proxy_core::headers::Headers;
 
 use super::hpack::Field;
 
-/// Keep-alive and Proxy-Connection are hop by hop, too.
+/// `Keep-Alive` and `Proxy-Connection` are also hop-by-hop headers.
 const KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
 const PROXY_CONNECTION: HeaderName = HeaderName::from_static("proxy-connection");
-/// Room for the headers that a proxy adds, so that the list does not grow again.
+/// Extra capacity for headers that the proxy adds, which avoids a reallocation.
 const SPARE_HEADERS: usize = 8;
 
-/// What a block may come to.
+/// Limits for a header block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Bytes of all fields, each with 32 more (§6.5.2).
+    /// Maximum total size of the fields, counting 32 bytes of overhead for each (§6.5.2).
     pub bytes: usize,
-    /// Headers.
+    /// Maximum number of headers.
     pub headers: usize,
 }
 
-/// Whether a header concerns one connection only, which HTTP/2 says in other ways (§8.2.2).
+/// Returns true for connection-specific headers, which HTTP/2 forbids (§8.2.2).
 #[must_use]
 pub fn is_connection_specific(name: &HeaderName) -> bool {
     *name == CONNECTION
@@ -32,7 +33,7 @@ pub fn is_connection_specific(name: &HeaderName) -> bool {
         || *name == PROXY_CONNECTION
 }
 
-/// A block's fields as they come.
+/// Accumulates the decoded fields of one header block.
 #[derive(Debug)]
 pub struct Block {
     method: Option<Method>,
@@ -48,42 +49,42 @@ pub struct Block {
     too_large: bool,
 }
 
-/// Why there is no message.
+/// The reason that a header block is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MessageError {
-    /// Against the rules: the stream is reset (§8.1.1).
+    /// The message is malformed, so the stream is reset (§8.1.1).
     Malformed(&'static str),
-    /// Beyond a limit: answered 431.
+    /// The block exceeds a limit. A request gets status 431.
     TooLarge,
 }
 
-/// A request's head.
+/// An HTTP/2 request head.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Request {
-    /// `:method`
+    /// The `:method` pseudo-header.
     pub method: Method,
-    /// `:scheme` is `https`.
+    /// True if `:scheme` is `https`.
     pub https: bool,
-    /// `:authority`, or `host`; empty where there is neither.
+    /// The value of `:authority`, or else of `host`. Empty if both are missing.
     pub authority: HeaderValue,
-    /// `:path`
+    /// The `:path` pseudo-header.
     pub path: PathAndQuery,
     /// `:protocol` of an extended CONNECT (RFC 8441).
     pub protocol: Option<HeaderValue>,
-    /// The headers, without `host`.
+    /// Request headers, without `host`.
     pub headers: Headers,
-    /// What the body has to come to.
+    /// Body length declared by `Content-Length`.
     pub length: Option<u64>,
 }
 
-/// A response's head.
+/// An HTTP/2 response head.
 #[derive(Debug)]
 pub struct Response {
-    /// `:status`
+    /// The `:status` pseudo-header.
     pub status: StatusCode,
-    /// The headers.
+    /// Response headers.
     pub headers: Headers,
-    /// What Content-Length says.
+    /// Expected body length: `Content-Length`, or 0 if the response cannot have a body.
     pub length: Option<u64>,
 }
 
@@ -91,14 +92,14 @@ fn put<T>(slot: &mut Option<T>, value: T, duplicate: &mut bool) {
     *duplicate |= slot.replace(value).is_some();
 }
 
-/// What Content-Length says; an error where it says nothing, or two things.
+/// Parses `Content-Length`. Fails if it is repeated or not a number.
 fn content_length(headers: &Headers) -> Result<Option<u64>, MessageError> {
     let mut all = headers.get_all(CONTENT_LENGTH);
     let Some(first) = all.next() else {
         return Ok(None);
     };
     let digits = first.as_bytes();
-    // 19 digits always fit.
+    // 19 digits always fit in a `u64`.
     let number = !digits.is_empty() && digits.len() <= 19 && digits.iter().all(u8::is_ascii_digit);
     if all.next().is_some() || !number {
         return Err(MessageError::Malformed(
@@ -111,7 +112,7 @@ fn content_length(headers: &Headers) -> Result<Option<u64>, MessageError> {
 }
 
 impl Block {
-    /// Nothing yet.
+    /// Creates an empty block.
     #[must_use]
     pub fn new(limits: Limits) -> Self {
         Self {
@@ -129,7 +130,7 @@ impl Block {
         }
     }
 
-    /// Adds a field that takes so many bytes.
+    /// Adds a field whose size, including overhead, is `bytes`.
     pub fn add(&mut self, field: Field, bytes: usize) {
         self.bytes += bytes;
         if self.bytes > self.limits.bytes || self.headers.len() >= self.limits.headers {
@@ -182,10 +183,10 @@ impl Block {
         }
     }
 
-    /// The fields are a request's head.
+    /// Converts the block to a request head.
     ///
     /// # Errors
-    /// When they are not.
+    /// Fails if the block is malformed or too large.
     pub fn request(mut self, connect_protocol: bool) -> Result<Request, MessageError> {
         self.checked()?;
         let malformed = |message| Err(MessageError::Malformed(message));
@@ -245,10 +246,10 @@ impl Block {
         })
     }
 
-    /// The fields are the head of a response to such a request.
+    /// Converts the block to the head of a response to a `request_method` request.
     ///
     /// # Errors
-    /// When they are not.
+    /// Fails if the block is malformed or too large.
     pub fn response(self, request_method: &Method) -> Result<Response, MessageError> {
         self.checked()?;
         let has_request_fields = self.method.is_some()
@@ -277,10 +278,10 @@ impl Block {
         })
     }
 
-    /// The fields are trailers.
+    /// Converts the block to trailers.
     ///
     /// # Errors
-    /// When they are not.
+    /// Fails if the block is malformed or too large.
     pub fn trailers(self) -> Result<HeaderMap, MessageError> {
         self.checked()?;
         let pseudo = self.method.is_some()
@@ -296,7 +297,7 @@ impl Block {
     }
 }
 
-/// HTTP/2 may split Cookie; nothing else does (§8.2.3).
+/// Joins multiple `Cookie` headers into one. Only HTTP/2 allows them to be split (§8.2.3).
 fn join_cookies(headers: &mut Headers) {
     if headers.get_all(COOKIE).nth(1).is_none() {
         return;
@@ -310,7 +311,7 @@ fn join_cookies(headers: &mut Headers) {
         joined.extend_from_slice(crumb.as_bytes());
         sensitive |= crumb.is_sensitive();
     }
-    // Values joined by what a value may have are a value.
+    // This cannot fail, because both the values and the separator are valid in a header value.
     if let Ok(mut value) = HeaderValue::from_bytes(&joined) {
         value.set_sensitive(sensitive);
         headers.insert(COOKIE, value);

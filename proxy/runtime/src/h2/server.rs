@@ -1,5 +1,5 @@
-//! A client's connection: one task drives it and all of its streams. It reads once, lets every stream that has
-//! something to do have its turn, and writes once.
+//! HTTP/2 downstream connection. One task drives the connection and all of its streams: it reads once, polls every
+//! stream that is ready, and writes once.
 
 use std::cell::{Cell, RefCell};
 use std::future::Future;
@@ -25,39 +25,39 @@ use crate::graceful_shutdown::Drain;
 use crate::h1::Transport;
 use crate::poll_on_wake::PollOnWake;
 
-/// Reads in one turn, so that others on the worker have theirs.
+/// Maximum number of reads per poll, so that other tasks on the worker are not starved.
 const MAX_READS_PER_POLL: u32 = 4;
-/// How long a client that was told to go may go on sending before the connection is reset (Envoy's delayed close).
+/// How long input is drained after GOAWAY before the connection is reset (Envoy's delayed close).
 const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
-/// How much of it is read meanwhile.
+/// Maximum number of bytes that are drained during a delayed close.
 const MAX_LINGER_BYTES: usize = 1024 * 1024;
 
-/// How a connection is served.
+/// Settings for a downstream connection.
 pub struct ServerConfig {
-    /// What is allowed.
+    /// HTTP/2 protocol settings and limits.
     pub options: Options,
-    /// A connection without streams is closed after this long.
+    /// Time after which a connection with no streams is closed.
     pub idle_timeout: Option<Duration>,
-    /// A ping after this long without a sign of the client.
+    /// Time without data from the client after which a keepalive PING is sent.
     pub keepalive_interval: Option<Duration>,
-    /// How long its answer may take.
+    /// Timeout for the PING acknowledgement.
     pub keepalive_timeout: Duration,
-    /// Says when to ask clients to go.
+    /// Signal to drain the connection.
     pub drain: Drain,
-    /// Set while what handles a stream is dropped because the client has reset that.
+    /// True while a stream's handler is being dropped because the client reset the stream.
     pub resetting: Rc<Cell<bool>>,
 }
 
-/// What ended a connection well.
+/// The reason that a connection ended without an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ended {
-    /// The client closed it, or we did, once its streams were done.
+    /// The client closed the connection, or the proxy did after its streams finished.
     Closed,
-    /// It was idle for too long.
+    /// The idle timeout expired.
     TimedOut,
 }
 
-/// Answers one request, to the last byte of its response.
+/// Serves one request, up to the last byte of its response.
 async fn serve_stream(
     mut handle: Handle,
     method: Method,
@@ -86,7 +86,7 @@ async fn serve_stream(
         || status == StatusCode::NO_CONTENT
         || status == StatusCode::NOT_MODIFIED;
     let end = bodiless || body.is_end_stream();
-    // Asked before the borrow: the body may be of this connection, too.
+    // Query the body before borrowing the connection, because the body may belong to the same connection.
     let length = body.size_hint().exact();
     {
         let mut connection = handle.connection.borrow_mut();
@@ -126,7 +126,7 @@ async fn serve_stream(
     let mut outgoing = Outgoing::new(body);
     let sent = std::future::poll_fn(|context| outgoing.poll(&handle, context)).await;
     if sent.is_err() {
-        // What was promised cannot be kept.
+        // The response cannot be completed, so reset the stream.
         handle.abort_reason = Reason::INTERNAL_ERROR;
         resetting.set(handle.was_reset());
         drop(outgoing);
@@ -134,7 +134,7 @@ async fn serve_stream(
     }
 }
 
-/// When the connection has to be looked at though nothing came.
+/// Idle and keepalive timers of a connection.
 pub(super) struct Timers {
     idle: Deadline,
     idle_timeout: Option<Duration>,
@@ -168,7 +168,7 @@ impl Timers {
         timers
     }
 
-    /// Ready with how the connection ends.
+    /// Runs the timers. Returns `Ready` with the result when one of them ends the connection.
     pub(super) fn poll(
         &mut self,
         connection: &mut Connection,
@@ -208,10 +208,10 @@ impl Timers {
     }
 }
 
-/// Serves one connection until it ends. Draining sends GOAWAY and lets streams finish.
+/// Serves one connection until it ends. Draining sends GOAWAY and lets open streams finish.
 ///
 /// # Errors
-/// What broke the connection.
+/// Returns the error that failed the connection.
 pub async fn serve<H, F>(
     transport: Transport,
     config: ServerConfig,
@@ -229,7 +229,7 @@ where
     let ended = serve_streams(&shared, &config, handler).await;
     let graceful = match ended {
         Ok(_) => true,
-        // It is told what it did wrong.
+        // Give the client a chance to read the GOAWAY that reports its protocol error.
         Err(broken) => matches!(broken, Broken::Protocol(..)),
     };
     if graceful {
@@ -273,7 +273,7 @@ where
     let drain_started = pin!(config.drain.started());
     let mut drain_started = PollOnWake::new(drain_started);
     let mut draining = false;
-    // The client's first bytes may have been read by who looked at them.
+    // Protocol detection may already have read the client's first bytes.
     let mut initial_result = shared.borrow_mut().process_input();
     std::future::poll_fn(|context| {
         shared.borrow_mut().driving(Some(context));
@@ -344,7 +344,8 @@ where
     .await
 }
 
-/// Lets the client read our last frames though it still sends: closing with unread input would reset the connection.
+/// Delayed close: drains input so that a client that is still sending can read the last frames. Closing with unread
+/// input would reset the connection.
 async fn linger(shared: &Shared) {
     let mut read = 0;
     let closing = std::future::poll_fn(|context| {

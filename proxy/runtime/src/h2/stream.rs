@@ -1,5 +1,5 @@
-//! A stream: what came on it, what may be sent on it, and who is to be woken. Whoever owns its [`Handle`] handles it;
-//! dropping that ends the stream, whatever is left of it.
+//! HTTP/2 stream state: received data, send window and waker. The owner of a stream's [`Handle`] serves the stream, and
+//! dropping the handle ends it.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -23,27 +23,27 @@ use super::message::is_connection_specific;
 use crate::body::Body;
 use crate::h1::BodyError;
 
-/// Informational responses before the real one; more are an attack.
+/// Maximum number of 1xx responses before the final response. More are treated as abuse.
 const MAX_INFORMATIONAL: u32 = 16;
 
-/// A piece smaller than this is joined to the one before it, which takes so much: a peer may send its whole window in
-/// frames of one byte, and each piece has a cost of its own.
+/// Chunks smaller than `SMALL_CHUNK_BYTES` are appended to the previous chunk, up to `MERGED_CHUNK_BYTES`. A peer may
+/// fill its window with one-byte frames, and each queued chunk has a fixed overhead.
 const SMALL_CHUNK_BYTES: usize = 256;
 const MERGED_CHUNK_BYTES: usize = 16 * 1024;
 
-/// What ended a stream before its time.
+/// The reason that a stream ended prematurely.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Lost {
-    /// The peer reset it.
+    /// The peer reset the stream.
     #[error("reset by the peer with {0}")]
     Reset(Reason),
-    /// The peer did not look at it: it may be sent again.
+    /// The peer did not process the stream, so the request can be retried safely.
     #[error("refused by the peer")]
     Refused,
-    /// The peer broke the rules.
+    /// The peer violated the protocol.
     #[error("protocol error: {0}")]
     Protocol(&'static str),
-    /// The connection is gone.
+    /// The connection failed or closed.
     #[error("connection lost: {0}")]
     Connection(io::ErrorKind),
 }
@@ -59,7 +59,8 @@ impl Lost {
     }
 }
 
-/// When a stream was opened: no part of what it is, which is shown in words.
+/// Time at which a stream was opened. Its `Debug` output omits the value, so that stream states can be compared as
+/// text.
 pub(super) struct Began(Instant);
 
 impl Began {
@@ -74,28 +75,28 @@ impl fmt::Debug for Began {
     }
 }
 
-/// A stream's state, kept by its connection.
+/// State of one stream, stored in its connection.
 #[derive(Debug)]
 pub struct Stream {
     pub(super) method: Method,
     pub(super) send_window: Window,
     pub(super) receive_window: Window,
     pub(super) unreported: u32,
-    /// The peer will send no more.
+    /// True once the peer has ended its side of the stream.
     pub(super) received: bool,
-    /// We shall send no more.
+    /// True once the local side of the stream has ended.
     pub(super) sent: bool,
-    /// The head of what the peer sends has come.
+    /// True once the peer's request or response head has arrived.
     pub(super) headed: bool,
-    /// The head of our response was sent.
+    /// True once the local response head has been sent.
     pub(super) answered: bool,
-    /// It counts for the limit of what the peer may open.
+    /// True if the stream counts towards the peer's limit of concurrent streams.
     pub(super) counted: bool,
-    /// It waits for the connection's window, or for what is unsent.
+    /// True if the stream is waiting for the connection window or for output buffer space.
     pub(super) blocked: bool,
-    /// Nobody reads its data any more.
+    /// True if the reader has been dropped, so incoming data is discarded.
     pub(super) discards: bool,
-    /// What Content-Length says is to come still.
+    /// Number of body bytes still expected according to `Content-Length`.
     pub(super) remaining: Option<u64>,
     pub(super) trailers: Option<Box<HeaderMap>>,
     pub(super) lost: Option<Lost>,
@@ -109,7 +110,7 @@ pub struct Stream {
 }
 
 impl Stream {
-    /// A stream that begins with such a request, which came with it or is to be sent.
+    /// Creates a stream for a `method` request. `peer_initiated` is true if the request was received rather than sent.
     pub(super) fn new(send: Window, receive: Window, method: Method, peer_initiated: bool) -> Self {
         Self {
             method,
@@ -153,7 +154,7 @@ impl Stream {
     pub(super) fn abort(&mut self, cause: Lost) {
         self.wake();
         if self.ours && self.received {
-            // The response is whole; only the rest of the request is not needed (§8.1).
+            // The response is complete. The peer only declined the rest of the request (§8.1).
             self.sent = true;
             return;
         }
@@ -181,7 +182,7 @@ impl Stream {
         self.queue.push_back(data);
     }
 
-    /// Counts what Content-Length promised. False when it was not kept (§8.1.1).
+    /// Accounts for received body bytes. Returns false if they violate `Content-Length` (§8.1.1).
     pub(super) fn check_length(&mut self, bytes: usize, end: bool) -> bool {
         let Some(remaining) = &mut self.remaining else {
             return true;
@@ -210,14 +211,14 @@ impl Stream {
     }
 }
 
-/// A connection, as its streams share it.
+/// A connection, shared between its driver and its streams.
 pub type Shared = Rc<RefCell<Connection>>;
 
-/// The right to a stream, and the duty to end it.
+/// Owner of a stream. Dropping it releases the stream and resets it if it is unfinished.
 pub struct Handle {
     pub(super) connection: Shared,
     pub(super) stream_id: u32,
-    /// What the peer is told when this is dropped before all was sent.
+    /// Error code to send if the handle is dropped before everything has been sent.
     pub(super) abort_reason: Reason,
 }
 
@@ -230,7 +231,7 @@ impl Drop for Handle {
 }
 
 impl Handle {
-    /// Ready when the stream ended before its time.
+    /// Returns `Ready` when the stream has ended prematurely.
     pub(super) fn poll_lost(&self, context: &mut Context<'_>) -> Poll<()> {
         let mut connection = self.connection.borrow_mut();
         match connection.streams.get_mut(&self.stream_id) {
@@ -242,7 +243,7 @@ impl Handle {
         }
     }
 
-    /// Whether it ended by the peer's word, and not with its connection.
+    /// Returns true if the peer reset the stream, as opposed to the connection failing.
     pub(super) fn was_reset(&self) -> bool {
         let connection = self.connection.borrow();
         let lost = connection
@@ -252,7 +253,7 @@ impl Handle {
         matches!(lost, Some(Lost::Reset(_) | Lost::Refused))
     }
 
-    /// The head of the response.
+    /// Polls for the response head. The boolean is true if the response has no body.
     pub(super) fn poll_head(
         &self,
         context: &mut Context<'_>,
@@ -272,16 +273,16 @@ impl Handle {
     }
 }
 
-/// A body that comes on a stream.
+/// A body received on an HTTP/2 stream.
 pub struct Incoming {
     connection: Shared,
     stream_id: u32,
-    /// Where the body is a response's: the stream itself, and what is left of the request.
+    /// For a response body: the stream's handle and the unsent part of the request body.
     owner: Option<Box<(Handle, Option<Outgoing>)>>,
 }
 
 impl Incoming {
-    /// Of a request: the stream is another's.
+    /// Creates a request body. The stream's handle remains with the request handler.
     pub(super) fn for_request(connection: &Shared, stream_id: u32) -> Self {
         Self {
             connection: connection.clone(),
@@ -290,7 +291,7 @@ impl Incoming {
         }
     }
 
-    /// Of a response.
+    /// Creates a response body, which takes ownership of the stream.
     pub(super) fn for_response(handle: Handle, outgoing: Option<Outgoing>) -> Self {
         Self {
             connection: handle.connection.clone(),
@@ -370,15 +371,15 @@ impl Drop for Incoming {
     }
 }
 
-/// Why a body was not sent.
+/// The reason that a body could not be sent.
 pub enum SendBodyError {
-    /// It failed itself.
+    /// Reading the body failed.
     Body(BodyError),
-    /// The stream ended before its time.
+    /// The stream ended prematurely.
     Lost,
 }
 
-/// A body on its way out.
+/// A body that is being sent on a stream.
 pub struct Outgoing {
     body: Body,
     chunk: Bytes,
@@ -392,7 +393,7 @@ impl Outgoing {
         }
     }
 
-    /// Sends as much as is there and as may be sent. Ready when all is.
+    /// Sends as much of the body as is available and flow control allows. Returns `Ready` when all of it is sent.
     pub(super) fn poll(
         &mut self,
         handle: &Handle,
@@ -400,7 +401,7 @@ impl Outgoing {
     ) -> Poll<Result<(), SendBodyError>> {
         loop {
             if !self.chunk.is_empty() {
-                // Asked without the borrow: the body may be of this connection, too.
+                // Query the body before borrowing the connection, because the body may belong to the same connection.
                 let last = self.body.is_end_stream();
                 let mut borrowed = handle.connection.borrow_mut();
                 let connection = &mut *borrowed;
@@ -422,7 +423,7 @@ impl Outgoing {
                 }
                 let length = limit.min(self.chunk.len());
                 let end = last && length == self.chunk.len();
-                // Both have room for it.
+                // `sendable` guarantees that both windows are large enough.
                 let _ = stream.send_window.take(length) && connection.send_window.take(length);
                 if connection.send_window.available() == 0 {
                     connection.exhausted_since = Some(Instant::now());
@@ -463,7 +464,7 @@ impl Outgoing {
 }
 
 impl Handle {
-    /// Ends our side.
+    /// Ends the local side of the stream, with trailers if there are any.
     fn end(&self, trailers: Option<&HeaderMap>) {
         let mut connection = self.connection.borrow_mut();
         let connection = &mut *connection;
@@ -511,7 +512,7 @@ mod tests {
             stream.queue.iter().flatten().copied().collect::<Vec<u8>>(),
             sent
         );
-        // Large ones stay as they are.
+        // Large chunks are not merged.
         stream.queue(Bytes::from(vec![0; SMALL_CHUNK_BYTES]));
         stream.queue(Bytes::from(vec![0; SMALL_CHUNK_BYTES]));
         assert_eq!(

@@ -1,4 +1,4 @@
-//! What one side makes of octets of the other, without a socket or anybody who handles streams: for tests and fuzzing.
+//! Test and fuzzing harness that feeds bytes to an HTTP/2 connection, without a socket or stream handlers.
 
 use std::collections::BTreeMap;
 
@@ -9,25 +9,25 @@ use super::connection::{Broken, Connection, Options, Role};
 use super::message::Request;
 use crate::h1::Transport;
 
-/// All that can be seen of it.
+/// Everything observable about the connection after it has processed the input.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Decoded {
-    /// Requests in their order: stream, head, and whether nothing follows.
+    /// Received requests in order: stream ID, head and the END_STREAM flag.
     pub requests: Vec<(u32, Request, bool)>,
-    /// Streams as they are then, in words.
+    /// `Debug` output of each stream's final state.
     pub streams: BTreeMap<u32, String>,
-    /// All that the other side is sent.
+    /// All bytes that the connection sent to the peer.
     pub output: Vec<u8>,
-    /// What is against the rules.
+    /// The connection error, if there was one.
     pub broken: Option<Broken>,
 }
 
-/// A server, by what a client sends in such pieces.
+/// Feeds a client's bytes to a server connection, chunk by chunk.
 pub fn by_server<'a>(chunks: impl IntoIterator<Item = &'a [u8]>, options: Options) -> Decoded {
     read(Role::Server, &[], chunks, options)
 }
 
-/// A client that has sent such requests, by what a server sends in such pieces.
+/// Feeds a server's bytes, chunk by chunk, to a client connection that has sent `requests`.
 pub fn by_client<'a>(
     requests: &[Method],
     chunks: impl IntoIterator<Item = &'a [u8]>,

@@ -1,5 +1,5 @@
-//! When to write. A connection of many streams waits until the worker has seen what else has come meanwhile: what its
-//! streams then write goes out together, with one system call and one wake-up of the peer.
+//! Write coalescing for HTTP/2. A connection with several streams defers its write until the worker has processed other
+//! pending I/O, so that the streams' output goes out with one system call and one wake-up of the peer.
 
 use std::future::Future as _;
 use std::pin::pin;
@@ -7,10 +7,10 @@ use std::task::Context;
 
 use super::connection::Connection;
 
-/// Written at once: waiting saves nothing where this much is there.
+/// Amount of output that is written immediately, because waiting for more would save nothing.
 const FLUSH_THRESHOLD_BYTES: usize = 16 * 1024;
 
-/// Of one connection.
+/// Write coalescing state of one connection.
 #[derive(Default)]
 pub(super) struct WriteCoalescer {
     deferred: bool,
@@ -18,18 +18,18 @@ pub(super) struct WriteCoalescer {
 }
 
 impl WriteCoalescer {
-    /// The driver has its turn.
+    /// Starts a poll of the driver. A write that the previous poll deferred becomes due.
     pub(super) fn begin_poll(&mut self) {
         self.due = std::mem::take(&mut self.deferred);
     }
 
-    /// The driver will have another turn, to write: nobody else needs to wake it.
+    /// Returns true if a write is deferred. The driver will then be polled again and does not need to be woken.
     pub(super) fn is_deferred(&self) -> bool {
         self.deferred
     }
 
-    /// Whether to write later; the driver is woken for that, once the worker has nothing else to do and has asked the
-    /// system what has come. A connection of one stream never waits.
+    /// Returns true if the write should be deferred. The driver is then woken after the worker has run its other tasks
+    /// and polled for I/O. A connection with a single stream never defers.
     pub(super) fn should_defer(
         &mut self,
         connection: &Connection,
@@ -44,7 +44,7 @@ impl WriteCoalescer {
             return false;
         }
         if !std::mem::replace(&mut self.deferred, true) {
-            // Its first turn only asks for the second.
+            // The first poll of `yield_now` only schedules a deferred wake-up.
             let _ = pin!(tokio::task::yield_now()).poll(context);
         }
         true

@@ -1,5 +1,6 @@
-//! SPIFFE's Workload API, its X.509 profile: applications get the workload's certificate, key and authorities, and each
-//! renewal of them. Whoever has the socket, which lies in a volume of the pod, is the workload.
+//! SPIFFE Workload API (X.509 profile). It streams the workload's certificate, key and CA bundle to applications,
+//! including every renewal. Callers are not authenticated: any process that can reach the socket, which is in a pod
+//! volume, acts as the workload.
 
 use std::io;
 use std::os::unix::fs::PermissionsExt as _;
@@ -22,26 +23,27 @@ use crate::shared::Shared;
 use crate::xds::grpc::{Outgoing, framed};
 use crate::{h2, tls};
 
-/// Where Istio's pods have it.
+/// Path of the socket in Istio pods.
 pub const SOCKET: &str = "/var/run/secrets/workload-spiffe-uds/socket";
-/// Of connections, and of streams on each: a process has one connection with a stream or two.
+/// Maximum number of connections, and of streams per connection. A process normally has one connection with one or two
+/// streams.
 const MAX_CALLERS: u32 = 64;
-/// A pause after accept fails: out of descriptors, most likely.
+/// Delay after a failed `accept`, which usually means that file descriptors are exhausted.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
-/// gRPC's statuses.
+/// gRPC status codes.
 const INVALID_ARGUMENT: u16 = 3;
 const UNIMPLEMENTED: u16 = 12;
 const UNAVAILABLE: u16 = 14;
 
-/// Answers at a socket, for ever.
+/// Binds the Unix socket and serves the API in a background task.
 ///
 /// # Errors
-/// When it cannot be made.
+/// Fails if the socket cannot be created.
 pub fn listen(shared: Arc<Shared>, socket: &Path) -> io::Result<()> {
-    // That of the container before this one.
+    // Remove a stale socket left by the previous container.
     let _ = std::fs::remove_file(socket);
     let listener = UnixListener::bind(socket)?;
-    // Applications are other users than the proxy.
+    // Applications run as different users from the proxy.
     std::fs::set_permissions(socket, std::fs::Permissions::from_mode(0o666))?;
     let permits = Arc::new(Semaphore::new(MAX_CALLERS as usize));
     tokio::task::spawn_local(async move {
@@ -101,7 +103,7 @@ fn grpc_error(status: u16, message: &'static str) -> Response {
 }
 
 fn handle_request(shared: &Arc<Shared>, request: &h2::Request) -> Response {
-    // Against programs that can be talked into calling whatever they are told.
+    // The specification requires this header as a defence against SSRF.
     if request
         .headers
         .get("workload.spiffe.io")
@@ -136,7 +138,7 @@ fn handle_request(shared: &Arc<Shared>, request: &h2::Request) -> Response {
                 .filter(|it| *it != last)
             {
                 last = next.clone();
-                // That the caller has gone is seen below.
+                // A disconnected caller is detected by the `select!` below.
                 let _ = sender.send(next).await;
             }
             tokio::select! {
@@ -148,7 +150,7 @@ fn handle_request(shared: &Arc<Shared>, request: &h2::Request) -> Response {
     Response::new(Body::Boxed(Box::pin(Outgoing(receiver))))
 }
 
-/// Certificates one after the other, as the API has them.
+/// Converts PEM certificates to concatenated DER, as the API requires.
 fn der(pem: &[u8]) -> Option<Vec<u8>> {
     Some(
         tls::chain(pem)

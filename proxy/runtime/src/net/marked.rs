@@ -1,4 +1,4 @@
-//! A pod's network as the node's proxy uses it, on a thread that has entered the pod's namespace.
+//! Network access for the node proxy, used on a thread that has entered a pod's network namespace.
 
 use std::io;
 use std::net::SocketAddr;
@@ -7,11 +7,11 @@ use super::{
     ConnectOptions, ListenOptions, Listener, Local, Net, Resolved, Resolver, Stream, System, system,
 };
 
-/// The kernel's network, with a mark on every connection and names as somebody else resolves them.
+/// Kernel networking with a firewall mark on every outgoing connection and a custom resolver.
 pub struct Marked {
-    /// By which the pod's interception lets a connection pass.
+    /// The `SO_MARK` value that exempts a connection from the pod's traffic interception.
     pub mark: u32,
-    /// By the pod's files, not the machine's.
+    /// Resolver that uses the pod's `resolv.conf` and hosts file rather than the node's.
     pub resolver: Resolver,
 }
 

@@ -1,4 +1,4 @@
-//! A connection of which the first bytes were read already, as one that has them still.
+//! Stream wrapper that replays bytes that have already been read.
 
 use std::io;
 use std::pin::Pin;
@@ -9,14 +9,14 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::Stream;
 
-/// A connection of which the first bytes were read already.
+/// A connection that yields a buffered prefix before reading from the underlying stream.
 pub struct Prefixed {
     prefix: BytesMut,
     io: Stream,
 }
 
 impl Prefixed {
-    /// Puts the bytes back in front.
+    /// Wraps `io` so that `prefix` is read first.
     #[must_use]
     pub fn new(io: Stream, prefix: BytesMut) -> Self {
         Self { prefix, io }

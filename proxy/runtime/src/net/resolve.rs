@@ -1,5 +1,5 @@
-//! Names to addresses, as the machine's `resolv.conf` and hosts file say (servers, search domains, ndots), and how long
-//! the answers hold, which the C library does not tell. Messages are read and written by hickory's protocol library.
+//! DNS stub resolver that follows `resolv.conf` (servers, search domains, `ndots`) and the hosts file. Unlike the C
+//! library's resolver, it reports TTLs. Messages are encoded and decoded with `hickory-proto`.
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
@@ -18,21 +18,21 @@ use super::Resolved;
 const RESOLV_CONF: &str = "/etc/resolv.conf";
 const HOSTS: &str = "/etc/hosts";
 const DNS_PORT: u16 = 53;
-/// More addresses of one name than this are left out.
+/// Maximum number of addresses returned for one name.
 const MAX_ADDRESSES: usize = 256;
-/// Without EDNS an answer by UDP is no longer (RFC 1035); longer ones are asked for by TCP.
+/// Maximum size of a UDP response without EDNS (RFC 1035). Truncated responses are retried over TCP.
 const MAX_UDP_BYTES: usize = 512;
-/// The C library's defaults and bounds.
+/// The C library's default and maximum for each `resolv.conf` option.
 const NDOTS: (usize, usize) = (1, 15);
 const TIMEOUT_SECS: (usize, usize) = (5, 30);
 const ATTEMPTS: (usize, usize) = (2, 5);
 
 thread_local! {
-    /// Of the worker that resolves; read when the first name is asked for, which most proxies never do.
+    /// The worker's system resolver. It is loaded on the first lookup, which most proxies never perform.
     static SYSTEM: OnceCell<Rc<Resolver>> = const { OnceCell::new() };
 }
 
-/// Asks name servers.
+/// A DNS stub resolver.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Resolver {
     servers: Vec<SocketAddr>,
@@ -43,24 +43,24 @@ pub struct Resolver {
     hosts: BTreeMap<String, Vec<IpAddr>>,
 }
 
-/// What one question came to.
+/// The records returned for one query.
 #[derive(Default)]
 struct Answer {
     addresses: Vec<IpAddr>,
-    /// Of a chain of names the shortest holds for all.
+    /// Smallest TTL of all records, including those in the CNAME chain.
     ttl_secs: Option<u32>,
 }
 
 impl Resolver {
-    /// Asks whom the machine's files name.
+    /// Creates a resolver from the host's `resolv.conf` and hosts file.
     #[must_use]
     pub fn system() -> Self {
-        // Without a file the C library asks this machine, too.
+        // Without `resolv.conf`, the resolver queries localhost, as the C library does.
         let read = |path| std::fs::read_to_string(path).unwrap_or_default();
         Self::from_config(&read(RESOLV_CONF), &read(HOSTS))
     }
 
-    /// Asks one server and knows no hosts.
+    /// Creates a resolver that queries a single server and has no hosts file.
     #[must_use]
     pub fn with_server(server: SocketAddr) -> Self {
         Self {
@@ -69,7 +69,7 @@ impl Resolver {
         }
     }
 
-    /// Asks whom these texts of a `resolv.conf` and a hosts file name.
+    /// Creates a resolver from the contents of a `resolv.conf` and a hosts file.
     #[must_use]
     pub fn from_config(resolv_conf: &str, hosts: &str) -> Self {
         let mut result = Self {
@@ -133,7 +133,7 @@ impl Resolver {
         }
     }
 
-    /// The full names that a name may stand for, in the order in which they are tried.
+    /// Returns the fully qualified names to try for `name`, in order.
     fn candidates(&self, name: &str) -> Vec<String> {
         if name.ends_with('.') {
             return vec![name.to_owned()];
@@ -152,7 +152,7 @@ impl Resolver {
     /// Resolves a name.
     ///
     /// # Errors
-    /// When the name does not exist or no server answers.
+    /// Fails if the name does not exist or no server responds.
     pub async fn resolve(&self, name: &str) -> io::Result<Resolved> {
         let bare = name.trim_end_matches('.').to_ascii_lowercase();
         let known = match bare.parse::<IpAddr>() {
@@ -193,13 +193,13 @@ impl Resolver {
                 });
             }
         }
-        // A server that failed may have known it.
+        // Report `NotFound` only if no query failed, because a failed server might have resolved the name.
         Err(error.unwrap_or_else(|| {
             io::Error::new(io::ErrorKind::NotFound, format!("{name} does not exist"))
         }))
     }
 
-    /// Asks each server in turn until one knows whether there are addresses.
+    /// Queries each server in turn until one returns NOERROR or NXDOMAIN.
     async fn query(&self, name: &Name, kind: RecordType) -> io::Result<Answer> {
         let mut error = io::Error::from(io::ErrorKind::TimedOut);
         for _ in 0..self.attempts {
@@ -240,7 +240,7 @@ fn parse_answer(message: &Message) -> Answer {
     result
 }
 
-/// Asks one server: by UDP, and by TCP what is too long for it.
+/// Queries one server over UDP, and again over TCP if the response is truncated.
 async fn exchange(server: SocketAddr, name: &Name, kind: RecordType) -> io::Result<Message> {
     let mut query = Message::query();
     query.metadata.recursion_desired = true;
@@ -250,7 +250,7 @@ async fn exchange(server: SocketAddr, name: &Name, kind: RecordType) -> io::Resu
         SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     };
-    // A port of its own for each question, and connected: others cannot answer in the server's place.
+    // A new, connected socket for each query guards against spoofed responses.
     let socket = UdpSocket::bind((any, 0)).await?;
     socket.connect(server).await?;
     socket.send(&bytes).await?;
@@ -285,10 +285,10 @@ fn matches_query(query: &Message, answer: &Message) -> bool {
     answer.metadata.id == query.metadata.id && answer.queries == query.queries
 }
 
-/// Resolves a name as this machine does.
+/// Resolves a name with the host's resolver configuration.
 ///
 /// # Errors
-/// When the name does not exist or no server answers.
+/// Fails if the name does not exist or no server responds.
 pub(super) async fn resolve(name: &str) -> io::Result<Resolved> {
     let system = SYSTEM.with(|system| {
         let resolver = system.get_or_init(|| Rc::new(Resolver::system()));

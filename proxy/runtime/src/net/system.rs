@@ -1,4 +1,4 @@
-//! The kernel's network.
+//! The `Net` implementation that uses kernel sockets.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -13,16 +13,17 @@ use super::{
     write_batch,
 };
 
-/// Connections that wait for a worker. The kernel caps it at net.core.somaxconn (4096 since Linux 5.4).
+/// Listen backlog. The kernel caps it at `net.core.somaxconn` (4096 since Linux 5.4).
 const BACKLOG: i32 = 4096;
 
-/// From where a proxy connects to its own application, in each family. Interception leaves these alone.
+/// Source addresses, one per IP family, that a proxy uses to connect to its own application. They are exempt from
+/// traffic interception.
 const INBOUND_SOURCES: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(127, 0, 0, 6)),
     IpAddr::V6(Ipv6Addr::new(0, 0, 0, 0, 0, 0, 0, 6)),
 ];
 
-/// The kernel's network: tokio's sockets.
+/// Network access through Tokio's TCP sockets.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct System;
 
@@ -31,7 +32,7 @@ struct SystemListener {
     original_destination: bool,
 }
 
-/// An IPv4 address that a dual-stack socket shows as IPv6.
+/// Converts an IPv4-mapped IPv6 address, as reported by a dual-stack socket, to IPv4.
 fn unmapped(address: SocketAddr) -> SocketAddr {
     match address {
         SocketAddr::V6(v6) => match v6.ip().to_ipv4_mapped() {
@@ -50,7 +51,7 @@ fn bind_socket(address: SocketAddr, options: ListenOptions) -> io::Result<Socket
     };
     let socket = Socket::new(domain, Type::STREAM.nonblocking(), Some(Protocol::TCP))?;
     socket.set_reuse_address(true)?;
-    // Every worker listens by itself; the kernel spreads connections.
+    // Each worker has its own listening socket, and the kernel distributes connections among them.
     socket.set_reuse_port(true)?;
     if address.is_ipv6() && address.ip().is_unspecified() {
         socket.set_only_v6(false)?;
@@ -63,7 +64,8 @@ fn bind_socket(address: SocketAddr, options: ListenOptions) -> io::Result<Socket
             Ok(())
         };
         if let Err(error) = v4.and(v6) {
-            // Without the capability a redirected connection still tells its destination.
+            // This is not fatal: without the capability, redirected connections still report their original
+            // destination.
             tracing::debug!(%error, %address, "failed to make the listening socket transparent");
         }
     }
@@ -73,7 +75,7 @@ fn bind_socket(address: SocketAddr, options: ListenOptions) -> io::Result<Socket
 }
 
 fn listen(address: SocketAddr, options: ListenOptions) -> io::Result<SystemListener> {
-    // Redirected connections of both families arrive at one port.
+    // Use a dual-stack socket, because redirected connections of both IP families arrive at the same port.
     let dual_stack = SocketAddr::new(IpAddr::V6(Ipv6Addr::UNSPECIFIED), address.port());
     let socket =
         if options.original_destination && address.is_ipv4() && address.ip().is_unspecified() {
@@ -94,17 +96,18 @@ fn original_destination(stream: &TcpStream, local: SocketAddr) -> SocketAddr {
     } else {
         socket.original_dst_v6()
     };
-    // A connection that TPROXY delivered has no translation: its local address is the destination.
+    // A connection delivered by TPROXY has no NAT entry, and its local address is the original destination.
     found
         .ok()
         .and_then(|address| address.as_socket())
         .map_or(local, unmapped)
 }
 
-/// Nothing is lost or queued between two sockets of one machine. A sidecar's application is reached so, and a host's
-/// congestion control would go on modelling the path for every packet: with BBR that is a seventh of what a message costs.
+/// Switches a host-local connection, such as a sidecar's to its application, to Reno congestion control. Such a path
+/// has no loss or queueing, but the host's default algorithm would still model it for every packet. With BBR that is a
+/// seventh of the cost of a message.
 fn use_reno(socket: &impl AsFd) {
-    // Reno is part of every kernel, and allowed to every user.
+    // Reno is built into every kernel and available to unprivileged users.
     let _ = SockRef::from(socket).set_tcp_congestion(b"reno");
 }
 
@@ -134,8 +137,9 @@ impl Listener for SystemListener {
     }
 }
 
-/// The source in the destination's family. One inbound source stands for the other, whatever the configuration knows of
-/// the pod's addresses yet: without it the connection would come back to the proxy for ever.
+/// Returns the source address to bind for the destination's IP family. An inbound source address is mapped to its
+/// counterpart in the other family, even if the configuration does not list all pod IPs yet. Otherwise the connection
+/// would be intercepted again and loop forever.
 fn source_for(destination: SocketAddr, source: SocketAddr) -> Option<SocketAddr> {
     if source.is_ipv4() == destination.is_ipv4() {
         return Some(source);
@@ -170,7 +174,7 @@ pub(super) async fn connect(
     {
         let descriptor = socket.as_fd();
         let raw = SockRef::from(&descriptor);
-        // An address that is not ours needs the capability; one that is (127.0.0.6) does not.
+        // Binding a non-local address needs the capability. A local one, such as 127.0.0.6, does not.
         let transparent = if source.is_ipv4() {
             raw.set_ip_transparent_v4(true)
         } else {

@@ -1,7 +1,8 @@
-//! Small messages of a loaded worker leave together, when it has dealt with all that it had found.
+//! Write batching: under load, a worker defers small writes and sends them together after it has processed all ready
+//! events.
 //!
-//! Sending runs through as much of the kernel's code as a request does through ours, and each pushes the other out of the
-//! processor's caches. Done in a row it is cheaper, and a peer on this machine is woken once for many messages.
+//! A send executes about as much kernel code as a request executes proxy code, and each evicts the other from the CPU
+//! caches. Back-to-back sends are cheaper, and a peer on the same host is woken once for many messages.
 
 use std::cell::RefCell;
 use std::io;
@@ -19,21 +20,22 @@ use tokio::task::AbortHandle;
 
 use crate::poll_coalescing;
 
-/// What is larger goes at once: copying it would cost more than is saved.
+/// Larger writes are sent immediately, because copying them would cost more than batching saves.
 const MAX_MESSAGE_BYTES: usize = 2048;
-/// How long the last message of a connection that we have closed waits for room, as the kernel's own would (tcp_fin_timeout).
+/// How long the last message of a closed connection waits for send buffer space. This matches the kernel's
+/// `tcp_fin_timeout`.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What a socket has taken and not given to the kernel yet: one message at most.
+/// Data that a socket has accepted but not yet passed to the kernel. It holds at most one message.
 struct Unsent {
-    /// Open as long as there are bytes.
+    /// The socket. It stays open as long as `bytes` is not empty.
     socket: RawFd,
-    /// Keeps it open for them, once its owner has gone.
+    /// Duplicate descriptor that keeps the socket open for pending bytes after its owner is dropped.
     orphaned: Option<OwnedFd>,
     bytes: Vec<u8>,
-    /// Why a message was lost; told to who writes next.
+    /// The error that caused a message to be lost. The next write returns it.
     failed: Option<io::ErrorKind>,
-    /// Waits until the kernel has room.
+    /// Task that waits for the socket to become writable.
     waiting: Option<AbortHandle>,
 }
 
@@ -42,7 +44,7 @@ type Message = Rc<RefCell<Unsent>>;
 #[derive(Default)]
 struct WriteBatch {
     messages: Vec<Message>,
-    /// Of the task that sends them.
+    /// Waker of the task that sends the batch.
     sender: Option<Waker>,
 }
 
@@ -60,10 +62,10 @@ impl WriteBatch {
 }
 
 impl Unsent {
-    /// Gives the kernel what it takes. The one error is that it has no room.
+    /// Writes as much as the kernel accepts. The only error returned is `WouldBlock`.
     fn send(&mut self) -> io::Result<()> {
         while !self.bytes.is_empty() {
-            // SAFETY: there are bytes, so the socket is open.
+            // SAFETY: `bytes` is not empty, so the socket is open.
             let socket = unsafe { BorrowedFd::borrow_raw(self.socket) };
             match send(socket, &self.bytes, SendFlags::NOSIGNAL) {
                 Ok(sent) if sent < self.bytes.len() => drop(self.bytes.drain(..sent)),
@@ -76,19 +78,20 @@ impl Unsent {
     }
 
     fn duplicate_socket(&self) -> io::Result<OwnedFd> {
-        // SAFETY: it is asked for only while there are bytes, so the socket is open.
+        // SAFETY: this is called only while `bytes` is not empty, so the socket is open.
         unsafe { BorrowedFd::borrow_raw(self.socket) }.try_clone_to_owned()
     }
 
-    /// Gives up what waits, and the connection with it: its peer must not wait for the rest.
+    /// Drops the pending bytes and shuts down the write side, so that the peer does not wait for the rest.
     fn fail(&mut self, error: &io::Error) {
-        // SAFETY: a plain call, made only while there are bytes, so that the socket is ours.
+        // SAFETY: `shutdown` takes no pointers. This is called only while `bytes` is not empty, so the descriptor is
+        // still this socket.
         unsafe { libc::shutdown(self.socket, libc::SHUT_WR) };
         (self.bytes, self.failed) = (Vec::new(), Some(error.kind()));
     }
 }
 
-/// Sends a message whose socket is full, whether or not its owner looks at that again.
+/// Spawns a task that sends a message once its socket is writable, even if the socket's owner never polls it again.
 fn send_later(message: &Message) -> io::Result<()> {
     let mut unsent = message.borrow_mut();
     let socket = TcpStream::from_std(unsent.duplicate_socket()?.into())?;
@@ -111,7 +114,8 @@ fn send_later(message: &Message) -> io::Result<()> {
     Ok(())
 }
 
-/// Sends this thread's messages, for ever. It is woken by the first, and has its turn after the tasks that were woken before.
+/// Sends this thread's batched messages and never returns. The first message wakes the task, which then runs after all
+/// previously woken tasks.
 pub async fn run() {
     std::future::poll_fn(|context| {
         WRITE_BATCH.with_borrow_mut(|batch| {
@@ -128,14 +132,14 @@ pub async fn run() {
     .await
 }
 
-/// A connection whose small messages may wait in the outbox. Flushing does not hurry them; ending it does.
+/// A TCP connection whose small writes may be batched. Flushing does not force them out, but shutting down does.
 pub struct Socket {
-    /// Dropped first, while the socket is open.
+    /// Declared first so that it is dropped while the socket is still open.
     unsent: Owned,
     stream: TcpStream,
 }
 
-/// A message as long as its socket has an owner.
+/// The socket owner's reference to the pending message. Dropping it hands unsent bytes over to the batch.
 struct Owned(Message);
 
 impl Socket {
@@ -153,19 +157,19 @@ impl Socket {
         }
     }
 
-    /// Nothing waits, and nothing was lost.
+    /// Returns true if no bytes are pending and none were lost.
     pub fn has_sent_all(&self) -> bool {
         let unsent = self.unsent.0.borrow();
         unsent.bytes.is_empty() && unsent.failed.is_none()
     }
 
-    /// Takes it from the runtime.
+    /// Deregisters the socket from the runtime and returns it.
     pub fn into_std(self) -> io::Result<std::net::TcpStream> {
         drop(self.unsent);
         self.stream.into_std()
     }
 
-    /// Ready when nothing waits.
+    /// Returns `Ready` when no bytes are pending.
     fn poll_sent(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut unsent = self.unsent.0.borrow_mut();
         while !unsent.bytes.is_empty() {
@@ -175,7 +179,7 @@ impl Socket {
         Poll::Ready(unsent.failed.map_or(Ok(()), |kind| Err(kind.into())))
     }
 
-    /// False on a thread that has no outbox.
+    /// Adds a message to the batch. Returns false if batching is not running on this thread.
     fn enqueue(&self, bytes: &[u8]) -> bool {
         WRITE_BATCH.with_borrow_mut(|batch| {
             if batch.sender.is_some() {
@@ -239,7 +243,7 @@ impl Drop for Owned {
     }
 }
 
-/// Runs a test where the outbox is used.
+/// Runs a test on a worker with write batching active.
 #[cfg(test)]
 pub fn on_a_loaded_worker(test: impl Future<Output = ()>) {
     use tokio::runtime::{Builder, LocalOptions};
@@ -262,7 +266,7 @@ mod tests {
 
     use super::*;
 
-    /// With our end of a connection on a loaded worker, and the other.
+    /// Runs a test with both ends of a TCP connection on a loaded worker.
     fn connected(test: impl AsyncFnOnce(Socket, TcpStream)) {
         on_a_loaded_worker(async {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -276,7 +280,7 @@ mod tests {
         });
     }
 
-    /// Writes until a message finds no room; returns all that was taken.
+    /// Writes until the kernel's send buffer is full and returns all accepted bytes.
     async fn fill(socket: &mut Socket) -> Vec<u8> {
         let mut accepted = Vec::new();
         while socket.unsent.0.borrow().bytes.is_empty() {

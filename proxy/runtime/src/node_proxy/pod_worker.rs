@@ -1,7 +1,11 @@
-//! One pod of the node's proxy: a thread that has entered the pod's network, and there does what a sidecar does.
+//! Per-pod worker of the node proxy: a thread that enters the pod's network namespace and acts as its sidecar.
 //!
-//! Its order is a JSON object: `network`, the path of the namespace; `mark`, for its connections; `variables` and
-//! `labels`, as a sidecar has them in its environment and from the downward API; `resolv_conf` and `hosts`, the pod's.
+//! The enrollment file `order.json` is a JSON object with these keys:
+//!
+//! - `network`: path of the network namespace.
+//! - `mark`: firewall mark for the worker's connections.
+//! - `variables`, `labels`: what a sidecar gets from its environment and the downward API.
+//! - `resolv_conf`, `hosts`: contents of the pod's files.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -29,20 +33,21 @@ use crate::worker::Worker;
 use crate::xds;
 
 pub(super) const ENROLLMENT_FILE: &str = "order.json";
-/// A sidecar's, so that who scrapes or looks into proxies finds the same.
+/// The same admin and status ports as a sidecar, so that scrapers and debugging tools work unchanged.
 const PORTS: [(u16, Scope); 4] = [
     (15000, Scope::Everything),
     (15020, Scope::Agent),
     (15021, Scope::Health),
     (15090, Scope::Metrics),
 ];
-/// Between looks whether the pod is served yet: its containers wait for that. It grows by a quarter each time.
+/// Initial and maximum interval of the readiness poll, on which the pod's containers wait. It grows by 25% after each
+/// poll.
 const INITIAL_READY_POLL_INTERVAL: Duration = Duration::from_millis(2);
 const MAX_READY_POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// How long last spans may take when the pod has left.
+/// Time allowed for flushing the last spans after the pod is removed.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A pod to serve.
+/// The worker for one enrolled pod.
 pub(super) struct PodWorker {
     pub name: String,
     pub directory: PathBuf,
@@ -51,7 +56,8 @@ pub(super) struct PodWorker {
 }
 
 impl PodWorker {
-    /// The thread ends when it is stopped, or has failed; every socket of the pod closes with it.
+    /// Spawns the worker thread. It runs until it is stopped or fails, and all of the pod's proxy sockets close with
+    /// it.
     pub fn start(self) -> io::Result<JoinHandle<()>> {
         let thread = std::thread::Builder::new()
             .name("pod".to_owned())
@@ -84,7 +90,7 @@ impl PodWorker {
             .context("the enrollment file has no `network`")?;
         enter_netns(Path::new(network))
             .with_context(|| format!("failed to enter the network namespace {network}"))?;
-        // A DestinationRule can name any file as a key: none of the machine's may be meant.
+        // A DestinationRule can name any file as a TLS key, so the node's files must be unreachable.
         chroot_thread(&self.directory.join("root"))
             .context("failed to chroot to the pod's root directory")?;
         let variable = |name: &str| enrollment["variables"][name].as_str().unwrap_or_default();
@@ -113,7 +119,7 @@ impl PodWorker {
         let control = admin::Control {
             shared: shared.clone(),
             drain,
-            // Nobody heeds it: no container waits for this proxy's end.
+            // Quit requests are ignored, because no container waits for the node proxy to exit.
             quit: CancellationToken::new(),
         };
         for (port, scope) in PORTS {
@@ -122,7 +128,8 @@ impl PodWorker {
                 IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
                 IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
             };
-            // An application that runs already may have the port; its traffic does not depend on it.
+            // A running application may already use the port. This is not fatal, because its traffic does not depend on
+            // the admin ports.
             if let Err(error) =
                 admin::listen(&net, SocketAddr::from((ip, port)), scope, &control).await
             {
@@ -156,7 +163,7 @@ impl PodWorker {
         Ok(())
     }
 
-    /// Says what is missing, until nothing is.
+    /// Reports the reason that the pod is not served yet, until it is.
     async fn report_readiness(&self, worker: &Worker) {
         let mut delay = INITIAL_READY_POLL_INTERVAL;
         loop {
@@ -181,16 +188,17 @@ fn checked(result: libc::c_int) -> io::Result<()> {
     }
 }
 
-/// Moves this thread alone into a network namespace.
+/// Moves only the calling thread into a network namespace.
 fn enter_netns(network: &Path) -> io::Result<()> {
     let namespace = File::open(network)?;
-    // SAFETY: it takes numbers only.
+    // SAFETY: `setns` takes no pointers.
     checked(unsafe { libc::setns(namespace.as_raw_fd(), libc::CLONE_NEWNET) })
 }
 
-/// Gives this thread alone another root directory.
+/// Changes the root directory of only the calling thread.
 fn chroot_thread(root: &Path) -> io::Result<()> {
-    // SAFETY: it takes a number only. From here on the thread's directories are not the process's.
+    // SAFETY: `unshare` takes no pointers. Afterwards, the thread's root and working directory are separate from those
+    // of the process.
     checked(unsafe { libc::unshare(libc::CLONE_FS) })?;
     std::os::unix::fs::chroot(root)?;
     std::env::set_current_dir("/")
@@ -202,7 +210,7 @@ mod tests {
 
     #[test]
     fn chroot_affects_only_the_pod_thread() {
-        // SAFETY: it takes nothing.
+        // SAFETY: `geteuid` takes no arguments.
         if unsafe { libc::geteuid() } != 0 {
             return;
         }

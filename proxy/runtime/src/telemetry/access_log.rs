@@ -1,4 +1,4 @@
-//! Access logs: lines gathered and written together, so that a log costs no system call a request.
+//! Access logs. Lines are buffered and written in batches, to avoid a system call per request.
 
 use std::cell::RefCell;
 use std::fs::{File, OpenOptions};
@@ -10,11 +10,12 @@ use std::time::Duration;
 use trireme_proxy_core::config::{AccessLog, AccessLogFormat, AccessLogSink};
 use trireme_proxy_core::format::{DEFAULT_ACCESS_LOG, Format, Operator, StreamInfo};
 
-/// Lines are written at the latest when so much of them has gathered.
+/// Amount of buffered output that triggers a write.
 const FLUSH_THRESHOLD_BYTES: usize = 16 * 1024;
-/// And this long after they were made. Envoy's default is 10 s; a person who looks at `kubectl logs` waits for this.
+/// Maximum time that a line stays buffered. It is shorter than Envoy's default of 10 s because it delays the output of
+/// `kubectl logs`.
 pub const FLUSH_INTERVAL: Duration = Duration::from_millis(500);
-/// Files open at a time; a configuration names one or two.
+/// Maximum number of open log sinks. A configuration normally has one or two.
 const MAX_FILES: usize = 16;
 
 enum Open {
@@ -28,7 +29,7 @@ struct Sink {
     lines: String,
 }
 
-/// One worker's logs.
+/// The access log writer of one worker.
 pub struct Writer {
     sinks: RefCell<Vec<Sink>>,
     default: Option<Format>,
@@ -47,7 +48,7 @@ impl Default for Writer {
 
 impl Sink {
     fn write(&mut self) {
-        // A full disk or a closed pipe must not stop traffic; the lines are lost.
+        // A full disk or a closed pipe must not stop traffic, so the lines are dropped.
         let result = match &mut self.open {
             Open::Stdout => std::io::stdout().lock().write_all(self.lines.as_bytes()),
             Open::Stderr => std::io::stderr().lock().write_all(self.lines.as_bytes()),
@@ -91,7 +92,7 @@ fn json(members: &[(Arc<str>, Format)], facts: &StreamInfo<'_>, out: &mut String
         format.write(facts, "-", &mut text);
         let operator = format.as_operator();
         let value = match operator {
-            // None of them is a value, too.
+            // For response flags, `-` is a value (no flags) rather than a missing field.
             Some(Operator::ResponseFlags) => serde_json::Value::String(text),
             Some(_) if text == "-" => serde_json::Value::Null,
             Some(operator) if operator.is_number() => text
@@ -106,7 +107,7 @@ fn json(members: &[(Arc<str>, Format)], facts: &StreamInfo<'_>, out: &mut String
 }
 
 impl Writer {
-    /// Writes a line to each log.
+    /// Writes an entry to every log whose filter matches.
     pub fn log(self: &Rc<Self>, logs: &[AccessLog], facts: &StreamInfo<'_>) {
         for log in logs
             .iter()
@@ -152,7 +153,7 @@ impl Writer {
         }
     }
 
-    /// Writes what has gathered.
+    /// Writes all buffered lines.
     pub fn flush(&self) {
         for sink in self
             .sinks

@@ -1,4 +1,4 @@
-//! Istio's metrics, by Istio's names and labels. A worker counts for itself; a scrape merges.
+//! Istio standard metrics, with Istio's names and labels. Each worker records its own series, and a scrape merges them.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -8,37 +8,39 @@ use trireme_proxy_core::config::MetricOverride;
 use trireme_proxy_core::flags::Flags;
 use trireme_proxy_core::format::StreamInfo;
 
-/// Envoy's default buckets, which Istio's histograms have: milliseconds, or bytes.
+/// Envoy's default histogram buckets, which Istio also uses. The unit is milliseconds or bytes.
 pub const BUCKETS: [f64; 19] = [
     0.5, 1.0, 5.0, 10.0, 25.0, 50.0, 100.0, 250.0, 500.0, 1e3, 2.5e3, 5e3, 1e4, 3e4, 6e4, 3e5, 6e5,
     1.8e6, 3.6e6,
 ];
-/// Series of one worker. Workloads times statuses times flags stay far below; past it, what is new counts as unknown.
+/// Maximum number of series per worker. Normal combinations of workloads, statuses and flags stay far below it. Beyond
+/// it, new series are recorded with `unknown` labels.
 const MAX_SERIES: usize = 4096;
-/// Of a label's value, which a client may have chosen.
+/// Maximum length of a label value, which may be client-controlled.
 const MAX_VALUE_BYTES: usize = 256;
 
-/// A workload as labels name it.
+/// Workload metadata used in metric labels.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Peer {
-    /// The workload.
+    /// Workload name.
     pub workload: String,
-    /// Its namespace.
+    /// Namespace of the workload.
     pub namespace: String,
-    /// `service.istio.io/canonical-name`, else the app.
+    /// The `service.istio.io/canonical-name` label, or else the app name.
     pub canonical_service: String,
-    /// `service.istio.io/canonical-revision`, else the version.
+    /// The `service.istio.io/canonical-revision` label, or else the version.
     pub canonical_revision: String,
-    /// Its cluster.
+    /// Cluster ID.
     pub cluster: String,
-    /// Its label `app`.
+    /// The `app` label.
     pub app: String,
-    /// Its label `version`.
+    /// The `version` label.
     pub version: String,
 }
 
 impl Peer {
-    /// From `name;namespace;canonical;revision;cluster`, as endpoints and peers carry it.
+    /// Parses `name;namespace;canonical;revision;cluster`, the format of endpoint metadata and the peer metadata
+    /// header.
     #[must_use]
     pub fn parse(text: &str) -> Self {
         let mut parts = text.split(';').map(str::to_owned);
@@ -56,7 +58,7 @@ impl Peer {
         }
     }
 
-    /// The same text.
+    /// Formats the metadata as `name;namespace;canonical;revision;cluster`.
     #[must_use]
     pub fn compact(&self) -> String {
         format!(
@@ -70,31 +72,31 @@ impl Peer {
     }
 }
 
-/// A service as labels name it.
+/// Destination service used in metric labels.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Service {
-    /// Its host.
+    /// Host name of the service.
     pub host: String,
-    /// Its name.
+    /// Service name.
     pub name: String,
-    /// Its namespace.
+    /// Namespace of the service.
     pub namespace: String,
 }
 
-/// Clusters that stand for no service; Istio's metrics have their names in a service's place.
+/// Clusters that represent no service. Istio's metrics use the cluster name as the service name for them.
 const SYSTEM_CLUSTERS: [&str; 3] = [
     "BlackHoleCluster",
     "InboundPassthroughCluster",
     "PassthroughCluster",
 ];
 
-/// The name for metrics of a cluster that stands for no service.
+/// Returns the name to use in metrics if `name` is a cluster that represents no service.
 #[must_use]
 pub fn system_cluster(name: &str) -> Option<&'static str> {
     SYSTEM_CLUSTERS.into_iter().find(|known| *known == name)
 }
 
-/// The same by the routes that Istio has for hosts that nobody knows.
+/// Returns the system cluster that corresponds to one of Istio's catch-all routes for unknown hosts.
 #[must_use]
 pub fn system_cluster_of_route(name: &str) -> Option<&'static str> {
     match name {
@@ -104,7 +106,7 @@ pub fn system_cluster_of_route(name: &str) -> Option<&'static str> {
     }
 }
 
-/// Who reports.
+/// The `reporter` label: the side whose proxy records the metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Reporter {
     /// The client's proxy.
@@ -113,7 +115,7 @@ pub enum Reporter {
     Destination,
 }
 
-/// What is spoken.
+/// The `request_protocol` label.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Protocol {
     /// HTTP.
@@ -127,31 +129,31 @@ pub enum Protocol {
 /// The labels of one series.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Labels {
-    /// Who reports.
+    /// The side whose proxy records the series.
     pub reporter: Reporter,
-    /// The client; none is unknown.
+    /// The client workload, or `None` if unknown.
     pub source: Option<Arc<Peer>>,
-    /// The server; none is unknown.
+    /// The server workload, or `None` if unknown.
     pub destination: Option<Arc<Peer>>,
-    /// The service that was asked for.
+    /// The destination service.
     pub service: Option<Arc<Service>>,
-    /// What is spoken.
+    /// The request protocol.
     pub protocol: Protocol,
-    /// The response's status; 0 for none.
+    /// Response status, or 0 if there was no response.
     pub code: u16,
     /// Envoy's response flags.
     pub flags: Flags,
-    /// gRPC's status.
+    /// The gRPC status code.
     pub grpc_status: Option<u8>,
-    /// The client has shown who it is.
+    /// True if the client authenticated with mTLS.
     pub mtls: bool,
-    /// The identity that the other side has shown.
+    /// The peer's verified identity.
     pub principal: Option<Arc<str>>,
-    /// How a scrape shows it otherwise than usual.
+    /// Metric overrides to apply when the series is scraped.
     pub overrides: Vec<MetricOverride<Box<str>>>,
 }
 
-/// A filter chain's overrides with the values that they have for one request or connection.
+/// Evaluates a filter chain's metric overrides for one request or connection.
 #[must_use]
 pub fn overrides(all: &[MetricOverride], facts: &StreamInfo<'_>) -> Vec<MetricOverride<Box<str>>> {
     let clipped =
@@ -162,8 +164,8 @@ pub fn overrides(all: &[MetricOverride], facts: &StreamInfo<'_>) -> Vec<MetricOv
 }
 
 impl std::hash::Hash for Labels {
-    /// By identity where sharing makes that cheap. Equal labels behind different pointers are two series, which a
-    /// scrape merges.
+    /// Hashes shared labels by pointer, which is cheap. Equal labels behind different pointers form separate series,
+    /// which a scrape merges.
     fn hash<H: std::hash::Hasher>(&self, state: &mut H) {
         fn address<T, H: std::hash::Hasher>(shared: Option<&Arc<T>>, state: &mut H) {
             state.write_usize(shared.map_or(0, |shared| Arc::as_ptr(shared) as usize));
@@ -180,12 +182,12 @@ impl std::hash::Hash for Labels {
     }
 }
 
-/// A histogram in [`BUCKETS`].
+/// A histogram with the bounds in [`BUCKETS`].
 #[derive(Clone, Debug, Default)]
 pub struct Histogram {
-    /// Values at most as large as the bucket, not cumulated; the last is everything above.
+    /// Non-cumulative count per bucket. The last entry counts values above the highest bound.
     pub buckets: [u64; BUCKETS.len() + 1],
-    /// Their sum.
+    /// Sum of all observed values.
     pub sum: f64,
 }
 
@@ -203,23 +205,23 @@ impl Histogram {
         self.sum += other.sum;
     }
 
-    /// How many values.
+    /// Returns the number of observed values.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.buckets.iter().sum()
     }
 }
 
-/// What one series counts.
+/// The values of one series.
 #[derive(Clone, Debug, Default)]
 pub struct Series {
-    /// Requests.
+    /// Number of requests.
     pub requests: u64,
-    /// Their durations, milliseconds.
+    /// Request durations in milliseconds.
     pub duration_ms: Histogram,
-    /// Their bodies' sizes.
+    /// Request body sizes.
     pub request_bytes: Histogram,
-    /// Their responses' bodies' sizes.
+    /// Response body sizes.
     pub response_bytes: Histogram,
     /// TCP connections opened.
     pub opened: u64,
@@ -244,11 +246,12 @@ impl Series {
     }
 }
 
-/// One worker's series.
+/// The Istio metrics of one worker.
 #[derive(Debug, Default)]
 pub struct Metrics(Mutex<HashMap<Labels, Box<Series>, Hashing>>);
 
-/// The same order in every run: series are few whoever chooses their labels, so hashing needs no secret.
+/// A deterministic hasher. The number of series is bounded even if clients control the labels, so a keyed hash is not
+/// needed.
 type Hashing = crate::fast_hash::FastHashBuilder;
 
 impl Metrics {
@@ -300,7 +303,7 @@ impl Metrics {
         self.with(labels, |series| series.opened += 1);
     }
 
-    /// Counts bytes of a connection, and its end.
+    /// Adds a TCP connection's transferred bytes and, if `closed`, counts its end.
     pub fn record_bytes(&self, labels: Labels, received: u64, sent: u64, closed: bool) {
         self.with(labels, |series| {
             series.received_bytes += received;
@@ -309,7 +312,7 @@ impl Metrics {
         });
     }
 
-    /// Adds them to what others counted.
+    /// Adds this worker's series to `all`.
     pub fn merge_into(&self, all: &mut BTreeMap<Labels, Series>) {
         let mine = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         for (labels, series) in &*mine {

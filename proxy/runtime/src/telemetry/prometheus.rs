@@ -1,4 +1,4 @@
-//! Prometheus' text format (version 0.0.4).
+//! Encoder for the Prometheus text exposition format (version 0.0.4).
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use super::istio::{BUCKETS, Histogram, Labels, Peer, Protocol, Reporter, Series}
 use super::stats::ClusterStat;
 use crate::shared::Shared;
 
-/// The one label that is empty where it is not known.
+/// The only label that is left empty, rather than set to `unknown`, when it has no value.
 const GRPC_STATUS: &str = "grpc_response_status";
 
 fn put(name: &str, value: &str, out: &mut EncodedLabels) {
@@ -18,12 +18,12 @@ fn put(name: &str, value: &str, out: &mut EncodedLabels) {
     out.push(name, value);
 }
 
-/// Names and values, in Istio's order.
+/// Label names and values, in Istio's order.
 type Pairs = Vec<(String, String)>;
 
 fn peer(side: &str, peer: Option<&Peer>, principal: Option<&str>, pairs: &mut Pairs) {
     let principal = principal.unwrap_or_default();
-    // Of the client of a plain connection, only its certificate tells.
+    // On a TCP connection, the client's certificate is the only source of its namespace.
     let namespace = principal
         .split_once("/ns/")
         .and_then(|(_, rest)| rest.split('/').next());
@@ -47,7 +47,7 @@ fn peer(side: &str, peer: Option<&Peer>, principal: Option<&str>, pairs: &mut Pa
 
 fn pairs(labels: &Labels, own: Option<&str>) -> Pairs {
     let other = labels.principal.as_deref();
-    // The client's proxy does not know what the server's will see (Istio says unknown, too).
+    // The client's proxy cannot know the security policy that the server's proxy sees. Istio also reports `unknown`.
     let (reporter, source, destination, policy) = match labels.reporter {
         Reporter::Source => ("source", other.and(own), other, "unknown"),
         Reporter::Destination if labels.mtls => ("destination", other, own, "mutual_tls"),
@@ -86,7 +86,7 @@ fn pairs(labels: &Labels, own: Option<&str>) -> Pairs {
     pairs
 }
 
-/// The labels that a series has in one metric; none where that is dropped.
+/// Formats the labels of a series for one metric. Returns `None` if an override drops the metric.
 fn format_labels(metric: &str, labels: &Labels, own: Option<&str>) -> Option<EncodedLabels> {
     let mut pairs = pairs(labels, own);
     for one in labels
@@ -112,9 +112,9 @@ fn format_labels(metric: &str, labels: &Labels, own: Option<&str>) -> Option<Enc
     Some(text)
 }
 
-/// Istio's metrics. `own` is this proxy's identity.
+/// Writes the Istio metrics. `own` is this proxy's identity.
 pub fn istio(all: &BTreeMap<Labels, Series>, own: Option<&str>, out: &mut String) {
-    // Series that differed in a label that is removed are one.
+    // Merge series that become identical after overrides remove a label.
     let series = |name: &str| {
         // Overrides refer to a metric without its prefix.
         let metric = name.trim_start_matches("istio_");
@@ -153,7 +153,7 @@ pub fn istio(all: &BTreeMap<Labels, Series>, own: Option<&str>, out: &mut String
     histograms("istio_response_bytes", |it| &it.response_bytes);
 }
 
-/// What dry runs have counted, by Istio's names.
+/// Writes the RBAC dry-run counters under Istio's names.
 pub fn dry_runs(shared: &Shared, out: &mut String) {
     let mut samples = Vec::new();
     for (stat, count) in shared.registry.dry_runs() {
@@ -183,7 +183,7 @@ pub fn dry_runs(shared: &Shared, out: &mut String) {
     }
 }
 
-/// Envoy's statistics of clusters, by Envoy's names for Prometheus.
+/// Writes the cluster statistics under Envoy's Prometheus names.
 pub fn envoy(shared: &Shared, out: &mut String) {
     let live = shared.live();
     let mut labels = Vec::new();
@@ -205,7 +205,7 @@ pub fn envoy(shared: &Shared, out: &mut String) {
             )
         });
         for (name, value) in cluster.stats.iter().chain(own).chain(ejected) {
-            // Prometheus' names have no dots.
+            // Prometheus metric names cannot contain dots.
             let name = format!("envoy_cluster_{}", name.replace('.', "_"));
             by_name.entry(name).or_default().push((index, value));
         }

@@ -1,5 +1,6 @@
-//! What the dashboard, `trireme mesh top` and `tap` show: counted only while the server wishes it, and sent there once a
-//! second with the spans for its store. A proxy that nobody looks at has no timer for it.
+//! Live traffic reports for the dashboard, `trireme mesh top` and `trireme mesh tap`. Data is collected only while the
+//! server subscribes to it, and is sent once a second together with spans for the server's trace store. Without a
+//! subscription, no timer runs.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -22,14 +23,15 @@ use crate::h2;
 use crate::shared::Shared;
 use crate::xds::grpc::{self, Requests, Responses, StreamError};
 
-/// gRPC's statuses that are the server's fault: unknown, deadline exceeded, unimplemented, internal, unavailable, data loss.
+/// gRPC statuses that count as server failures: UNKNOWN, DEADLINE_EXCEEDED, UNIMPLEMENTED, INTERNAL, UNAVAILABLE and
+/// DATA_LOSS.
 const GRPC_FAILURES: [u8; 6] = [2, 4, 12, 13, 14, 15];
-/// What a server of an older release, or another control plane, answers.
+/// gRPC status returned by a server of an older release or by another control plane.
 const UNIMPLEMENTED: &str = "12";
-/// Before a stream that has ended is opened again on the same connection.
+/// Delay before a closed report stream is reopened on the same connection.
 const RECONNECT_DELAY: Duration = Duration::from_secs(5);
 
-/// What waits for the next report.
+/// Data collected for the next report.
 #[derive(Debug, Default)]
 pub struct Reports {
     watched: AtomicBool,
@@ -56,7 +58,8 @@ impl Reports {
         self.wakeup.notify_one();
     }
 
-    /// Notes a request that is over. `bytes` are those of both bodies; `span` is there if it is for the servers' store.
+    /// Records a finished request. `bytes` is the size of both bodies. `span` is set if the span goes to the servers'
+    /// trace store.
     #[inline]
     pub fn record(
         &self,
@@ -176,7 +179,7 @@ fn outcome_label(labels: &Labels) -> String {
     }
 }
 
-/// A route by its name, else by the paths that it takes.
+/// Returns the route's name, or its path pattern if it has no name.
 fn route(exchange: &Exchange) -> String {
     let Some(route) = exchange.matched_route().map(|place| place.route()) else {
         return String::new();
@@ -190,7 +193,7 @@ fn route(exchange: &Exchange) -> String {
     }
 }
 
-/// Of `outbound|PORT|SUBSET|HOST`.
+/// Extracts the subset and host from a cluster name of the form `outbound|PORT|SUBSET|HOST`.
 fn subset_and_host(cluster: &str) -> (&str, &str) {
     let mut parts = cluster.split('|').skip(2);
     parts.next().zip(parts.next()).unwrap_or(("", cluster))
@@ -220,7 +223,8 @@ fn ejected(shared: &Shared) -> Vec<Ejected> {
     all
 }
 
-/// Plain connections since the proxy began. They last, so they are not counted when they end.
+/// Returns TCP connection totals since the proxy started. TCP connections are long-lived, so they are sampled rather
+/// than counted when they close.
 fn connections(shared: &Shared) -> BTreeMap<FlowKey, Counts> {
     let mut all = BTreeMap::<FlowKey, Counts>::new();
     for (labels, series) in shared.istio() {
@@ -286,7 +290,7 @@ async fn send_reports(shared: &Shared, requests: Requests) -> Result<Infallible,
     }
 }
 
-/// A wish ends with the stream that brought it.
+/// Applies the server's subscriptions, and clears them when the stream ends.
 struct SubscriptionGuard<'a>(&'a Reports);
 
 impl SubscriptionGuard<'_> {
@@ -303,7 +307,7 @@ impl Drop for SubscriptionGuard<'_> {
     }
 }
 
-/// Reports over a connection to a server, until it is dropped.
+/// Sends reports over a connection to a server until the future is dropped.
 pub async fn serve(
     shared: &Shared,
     sender: &h2::Sender,

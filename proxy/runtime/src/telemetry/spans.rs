@@ -1,5 +1,5 @@
-//! Spans for collectors, by OpenTelemetry's protocol over gRPC or HTTP, with the attributes that Istio's have. No
-//! request waits for a collector: what it does not take is lost.
+//! Trace export to collectors over OTLP (gRPC or HTTP), with the same span attributes as Istio. Requests never wait for
+//! a collector: spans that it does not accept are dropped.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -26,24 +26,25 @@ use crate::callout::{self, CallError};
 use crate::worker::Worker;
 
 const PATH: &str = "/opentelemetry.proto.collector.trace.v1.TraceService/Export";
-/// Spans are gathered for this long: with the next limit, a worker sends some 8,000 a second at most.
+/// Interval at which spans are batched. Together with `MAX_PENDING_BYTES`, it limits a worker to about 8,000 spans per
+/// second.
 const BATCH_INTERVAL: Duration = Duration::from_millis(250);
-/// Of spans that wait, encoded: well below the 4 MiB that collectors take at once.
+/// Maximum encoded size of pending spans. It is well below the 4 MiB message limit of collectors.
 const MAX_PENDING_BYTES: usize = 1024 * 1024;
-/// How long a proxy that ends waits for collectors.
+/// How long a terminating proxy waits for the last export.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// One worker's spans.
+/// The span exporter of one worker.
 #[derive(Default)]
 pub struct Exporter {
     pending: RefCell<Vec<(Arc<Collector>, Vec<Span>)>>,
     pending_bytes: Cell<usize>,
-    /// Whether a task will send them.
+    /// True while an export task is running.
     sending: Cell<bool>,
 }
 
 impl Exporter {
-    /// Takes the span of a request that is over.
+    /// Queues the span of a finished request.
     pub(crate) fn add(
         &self,
         worker: &Rc<Worker>,
@@ -83,7 +84,7 @@ impl Exporter {
         }
     }
 
-    /// Sends the last ones.
+    /// Exports the remaining spans at shutdown.
     pub(crate) async fn finish(&self, worker: &Worker) {
         let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, self.send(worker)).await;
     }

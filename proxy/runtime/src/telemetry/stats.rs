@@ -1,5 +1,5 @@
-//! Envoy's statistics. One set of atomics a cluster or connection manager, shared by the workers: a worker's own cache
-//! line most of the time, since sidecars have one or two.
+//! Envoy-compatible statistics. Each cluster or connection manager has one set of atomics that all workers share.
+//! Contention is low because sidecars have only one or two workers.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -20,11 +20,11 @@ macro_rules! statistics {
         pub enum $kind { $(#[doc = $text] $name,)* }
 
         impl $kind {
-            /// All with their names.
+            /// Every statistic with its Envoy name.
             pub const ALL: &'static [($kind, &'static str)] = &[$(($kind::$name, $text),)*];
         }
 
-        /// One set of them.
+        /// One set of these statistics.
         #[derive(Debug)]
         pub struct $set { values: Vec<AtomicU64>, codes: Codes }
 
@@ -35,17 +35,17 @@ macro_rules! statistics {
         }
 
         impl $set {
-            /// Counts one.
+            /// Increments a statistic.
             pub fn add(&self, which: $kind) {
                 self.add_many(which, 1);
             }
 
-            /// Counts so many.
+            /// Adds `count` to a statistic.
             pub fn add_many(&self, which: $kind, count: u64) {
                 self.values[which as usize].fetch_add(count, Ordering::Relaxed);
             }
 
-            /// Takes one off a gauge.
+            /// Decrements a gauge.
             pub fn remove(&self, which: $kind) {
                 let _ = self.values[which as usize].fetch_update(
                     Ordering::Relaxed, Ordering::Relaxed, |value| Some(value.saturating_sub(1)));
@@ -56,19 +56,19 @@ macro_rules! statistics {
                 self.values[which as usize].store(value, Ordering::Relaxed);
             }
 
-            /// The value.
+            /// Returns the current value of a statistic.
             #[must_use]
             pub fn get(&self, which: $kind) -> u64 {
                 self.values[which as usize].load(Ordering::Relaxed)
             }
 
-            /// Statuses.
+            /// Returns the counters by response status.
             #[must_use]
             pub fn codes(&self) -> &Codes {
                 &self.codes
             }
 
-            /// Writes them as Envoy's `/stats` does.
+            /// Writes the statistics in the format of Envoy's `/stats`.
             pub fn write(&self, prefix: &str, out: &mut String) {
                 for (which, name) in $kind::ALL {
                     let _ = writeln!(out, "{prefix}.{name}: {}", self.get(*which));
@@ -78,7 +78,7 @@ macro_rules! statistics {
     };
 }
 
-/// Statuses from 100 to 599, each counted.
+/// Counters for the response statuses 100 to 599.
 #[derive(Debug)]
 pub struct Codes(Mutex<BTreeMap<u16, u64>>);
 
@@ -89,9 +89,9 @@ impl Default for Codes {
 }
 
 impl Codes {
-    /// Counts one.
+    /// Counts one response.
     pub fn add(&self, code: u16) {
-        // There are 500 codes at most: a peer's nonsense is not kept.
+        // Ignore invalid statuses from a peer, which bounds the map to 500 entries.
         if (100..600).contains(&code) {
             *self
                 .0
@@ -102,7 +102,7 @@ impl Codes {
         }
     }
 
-    /// All that were seen.
+    /// Returns every status seen so far with its count.
     #[must_use]
     pub fn all(&self) -> Vec<(u16, u64)> {
         let codes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -127,7 +127,7 @@ impl Codes {
 }
 
 statistics!(
-    /// A cluster's, by Envoy's names after `cluster.NAME.`, besides those that decisions count.
+    /// Cluster statistics that the core does not track, under Envoy's names after `cluster.NAME.`.
     ClusterStats, ClusterStat {
         ConnectionActive = "upstream_cx_active",
         ConnectionHttp1Total = "upstream_cx_http1_total",
@@ -141,7 +141,7 @@ statistics!(
 );
 
 statistics!(
-    /// A connection manager's, by Envoy's names after `http.PREFIX.`.
+    /// HTTP connection manager statistics, under Envoy's names after `http.PREFIX.`.
     HttpStats, HttpStat {
         ConnectionTotal = "downstream_cx_total",
         ConnectionActive = "downstream_cx_active",
@@ -170,7 +170,7 @@ statistics!(
 );
 
 statistics!(
-    /// A TCP proxy's, by Envoy's names after `tcp.PREFIX.`.
+    /// TCP proxy statistics, under Envoy's names after `tcp.PREFIX.`.
     TcpStats, TcpStat {
         ConnectionTotal = "downstream_cx_total",
         NoRoute = "downstream_cx_no_route",
@@ -180,7 +180,7 @@ statistics!(
     }
 );
 
-/// All statistics by name.
+/// Registry of all statistics, by name.
 #[derive(Debug, Default)]
 pub struct Registry {
     clusters: Mutex<BTreeMap<Arc<str>, Arc<ClusterStats>>>,
@@ -189,16 +189,16 @@ pub struct Registry {
     dry_runs: Mutex<BTreeMap<DryRunStat, u64>>,
 }
 
-/// What a dry run counts.
+/// Key of an RBAC dry-run (shadow rules) counter.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DryRunStat {
-    /// `http` or `tcp`.
+    /// The filter type: `http` or `tcp`.
     pub kind: &'static str,
-    /// The connection manager's or TCP proxy's name.
+    /// Stat prefix of the connection manager or TCP proxy.
     pub stat_prefix: Arc<str>,
-    /// The trial's.
+    /// Stat prefix of the shadow rules.
     pub prefix: Arc<str>,
-    /// `allowed` or `denied`.
+    /// The dry run's result: `allowed` or `denied`.
     pub result: &'static str,
 }
 
@@ -220,25 +220,25 @@ fn listed<T>(map: &Mutex<BTreeMap<Arc<str>, Arc<T>>>) -> Vec<(Arc<str>, Arc<T>)>
 }
 
 impl Registry {
-    /// A cluster's.
+    /// Returns the statistics of a cluster, creating them if needed.
     #[must_use]
     pub fn cluster(&self, name: &str) -> Arc<ClusterStats> {
         get_or_create(&self.clusters, name)
     }
 
-    /// A connection manager's.
+    /// Returns the statistics of an HTTP connection manager, creating them if needed.
     #[must_use]
     pub fn http(&self, prefix: &str) -> Arc<HttpStats> {
         get_or_create(&self.http, prefix)
     }
 
-    /// A TCP proxy's.
+    /// Returns the statistics of a TCP proxy, creating them if needed.
     #[must_use]
     pub fn tcp(&self, prefix: &str) -> Arc<TcpStats> {
         get_or_create(&self.tcp, prefix)
     }
 
-    /// Counts what a dry run would have done.
+    /// Counts the result of an RBAC dry run.
     pub fn record_dry_run(
         &self,
         kind: &'static str,
@@ -259,7 +259,7 @@ impl Registry {
             .or_default() += 1;
     }
 
-    /// All that dry runs have counted.
+    /// Returns all dry-run counters.
     #[must_use]
     pub fn dry_runs(&self) -> BTreeMap<DryRunStat, u64> {
         self.dry_runs
@@ -268,13 +268,13 @@ impl Registry {
             .clone()
     }
 
-    /// All clusters'.
+    /// Returns the statistics of all clusters.
     #[must_use]
     pub fn clusters(&self) -> Vec<(Arc<str>, Arc<ClusterStats>)> {
         listed(&self.clusters)
     }
 
-    /// Forgets clusters that are gone.
+    /// Removes the statistics of deleted clusters.
     pub fn retain_clusters(&self, keep: impl Fn(&str) -> bool) {
         self.clusters
             .lock()
@@ -283,7 +283,7 @@ impl Registry {
     }
 }
 
-/// Writes all as Envoy's `/stats` does, unsorted.
+/// Writes all statistics, unsorted, in the format of Envoy's `/stats`.
 pub fn write(shared: &Shared, out: &mut String) {
     let live = shared.live();
     for cluster in live.in_use() {
@@ -293,7 +293,7 @@ pub fn write(shared: &Shared, out: &mut String) {
             .as_ref()
             .unwrap_or(&cluster.config.name);
         let prefix = format!("cluster.{name}");
-        // Statuses and their classes come from the codes below.
+        // Per-status and per-class counters are written from `codes` below.
         for (counter, value) in cluster
             .stats
             .iter()

@@ -1,8 +1,8 @@
-//! The small messages of a loaded worker's tunnels, passed on by one task for all.
+//! Fast path in which one task forwards the small messages of all busy tunnels on a loaded worker.
 //!
-//! Waking a tunnel's own task for a message adds a tenth to what the kernel takes to move it. So a busy tunnel between two plain
-//! sockets lends them to the relay, which reads all that have something, and then writes. It knows nothing else: at an end, a
-//! full socket or a large message it stops, and the tunnel goes on by itself.
+//! Waking a tunnel's own task for each message adds a tenth to the kernel's cost of moving it. A busy tunnel between
+//! two plain TCP sockets therefore lends them to the relay, which first reads from all ready sockets and then writes.
+//! On EOF, a full socket or a large message, the relay stops and the tunnel's own task takes over.
 
 use std::any::Any;
 use std::cell::RefCell;
@@ -28,24 +28,24 @@ use super::{ByteCounter, Outcome, SCRATCH, Side};
 use crate::net::write_batch::Socket;
 use crate::poll_coalescing;
 
-/// A tunnel counts what has moved so often, and takes its sockets back if that was nothing.
+/// Interval at which a tunnel collects its byte counts from the relay. It takes its sockets back if no data has moved.
 pub const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// A read of so much may have left more behind.
+/// Read size of the relay. A read that fills it may have left more data in the socket.
 const MAX_MESSAGE_BYTES: usize = 16 * 1024;
-/// Sockets that are served before the worker's other tasks have their turn.
+/// Maximum number of socket events handled before yielding to the worker's other tasks.
 const MAX_EVENTS: usize = 128;
 
-/// A tunnel's two sockets. All that comes in twos is by socket.
+/// A tunnel's two sockets. All two-element arrays are indexed by side.
 struct Pair {
     sockets: [TcpStream; 2],
-    /// Read from it, and not counted yet.
+    /// Bytes read from each socket and not yet counted.
     read: [u64; 2],
-    /// What it had no room for.
+    /// Bytes that each socket could not accept.
     unsent: [Vec<u8>; 2],
-    /// When the first side spoke last, until the second does.
+    /// Time of the first side's last message, until the second side responds.
     request_time: Option<Instant>,
     last_activity: Instant,
-    /// The relay reads no more.
+    /// True once the relay has stopped reading from this pair.
     stopped: bool,
     failed: Option<Outcome>,
     tunnel: Waker,
@@ -57,7 +57,7 @@ impl Pair {
         self.tunnel.wake_by_ref();
     }
 
-    /// The kernel tells an error once.
+    /// Stores a socket error and stops the pair. The kernel reports each error only once.
     #[cold]
     fn fail(&mut self, side: usize, error: Errno) {
         self.failed.get_or_insert(failure(side, &error.into()));
@@ -108,16 +108,16 @@ fn failure(side: usize, error: &io::Error) -> Outcome {
 
 type Pairs = Rc<RefCell<Slab<Pair>>>;
 
-/// A socket's token is twice its pair's key, and its side.
+/// Splits a token into the pair's key and the side. A token is `2 * key + side`.
 fn split_token(token: Token) -> (usize, usize) {
     (token.0 / 2, token.0 % 2)
 }
 
-/// Who has sent it, and where it lies.
+/// A message's source socket and its range in the scratch buffer.
 type Message = (Token, Range<usize>);
 
-/// Passes on one message of each socket that has news. The system calls are rustix', which are compiled in: the processor
-/// has forgotten where functions return to when it comes back from the kernel, and the C library's would be two more.
+/// Forwards one message from each readable socket. It uses the inlined system calls of rustix: the CPU's return
+/// predictor is cold after a kernel entry, and libc's wrappers would add two more returns.
 fn forward_ready(
     events: &Events,
     pairs: &mut Slab<Pair>,
@@ -150,7 +150,7 @@ fn forward_ready(
 async fn run(mut poll: AsyncFd<mio::Poll>, pairs: Pairs) {
     let (mut events, mut messages) = (Events::with_capacity(MAX_EVENTS), Vec::new());
     while let Ok(mut ready) = poll.readable_mut().await {
-        // A look that does not wait is not interrupted, and fails for nothing else.
+        // A poll with a zero timeout cannot be interrupted and has no other way to fail.
         let _ = ready
             .get_inner_mut()
             .poll(&mut events, Some(Duration::ZERO));
@@ -164,7 +164,7 @@ async fn run(mut poll: AsyncFd<mio::Poll>, pairs: Pairs) {
     }
 }
 
-/// A worker has one as long as a tunnel uses it.
+/// A worker's relay. It exists as long as at least one tunnel uses it.
 struct Relay {
     registry: Registry,
     pairs: Pairs,
@@ -182,7 +182,7 @@ impl Relay {
         }
         let (poll, pairs) = (mio::Poll::new()?, Pairs::default());
         let registry = poll.registry().try_clone()?;
-        // SAFETY: it owns its descriptor, and keeps it until it is dropped.
+        // SAFETY: `mio::Poll` owns its descriptor and keeps it open until it is dropped.
         let poll = unsafe { AsyncFd::register_with_interest(poll, Interest::READABLE) }?;
         let relay = Rc::new(Relay {
             registry,
@@ -200,7 +200,7 @@ impl Drop for Relay {
     }
 }
 
-/// A pair while the relay has it. Dropped, it closes the sockets.
+/// A socket pair that is on loan to the relay. Dropping the loan closes the sockets.
 struct Loan<'a> {
     relay: Rc<Relay>,
     key: usize,
@@ -242,19 +242,19 @@ impl<'a> Loan<'a> {
         .await;
     }
 
-    /// Counts what has moved since the last time. False if that is nothing.
+    /// Reports the bytes moved since the last call. Returns false if there were none.
     fn count(&mut self) -> bool {
         let [forward, backward] = std::mem::take(&mut self.relay.pairs.borrow_mut()[self.key].read);
         self.count.record(forward, backward);
         forward + backward > 0
     }
 
-    /// Nothing after the first time.
+    /// Takes the pair back from the relay. Returns `None` on later calls.
     fn end(&mut self) -> Option<Pair> {
         let pair = self.relay.pairs.borrow_mut().try_remove(self.key)?;
         self.count.record(pair.read[0], pair.read[1]);
         for socket in &pair.sockets {
-            // It fails for one that was never watched.
+            // This fails only for a socket that was never registered.
             let _ = (self.relay.registry).deregister(&mut SourceFd(&socket.as_raw_fd()));
         }
         Some(pair)
@@ -267,7 +267,7 @@ impl Drop for Loan<'_> {
     }
 }
 
-/// Whether the relay can have this side: a socket with nothing around it, and nothing that waits to be sent.
+/// Returns true if the relay can take over this side: it must be a plain TCP socket with no unsent data.
 pub fn is_eligible(side: &Side) -> bool {
     let socket = (&*side.io as &dyn Any).downcast_ref::<Socket>();
     side.unsent.is_empty() && socket.is_some_and(Socket::has_sent_all)
@@ -290,7 +290,7 @@ fn both<T>([first, second]: [io::Result<T>; 2]) -> Result<[T; 2], Outcome> {
     ])
 }
 
-/// Lends sides that the relay [`is_eligible`]. They come back with the time when something moved last.
+/// Lends two sides that pass [`is_eligible`] to the relay. Returns them with the time at which data last moved.
 pub async fn lend(
     sides: [Side; 2],
     count: &mut dyn ByteCounter,

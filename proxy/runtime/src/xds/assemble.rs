@@ -1,5 +1,5 @@
-//! What is known of the configuration, put together: a cluster counts once its endpoints are there, a listener once
-//! its routes and secrets are (Envoy's warming). Until then what was before stays.
+//! Assembles xDS resources into snapshots, with Envoy's warming: a cluster becomes active once its endpoints have
+//! arrived, and a listener once its routes and secrets have. Until then, the previous version stays active.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use trireme_xds::parse::{Parsed, SecretContent};
 
 use crate::tls::{Secret, Secrets};
 
-/// Everything the servers sent, ready or not.
+/// All resources received from the control plane, including those that are still warming.
 #[derive(Debug, Default)]
 pub struct ResourceStore {
     clusters: BTreeMap<Arc<str>, Arc<Cluster>>,
@@ -22,7 +22,7 @@ pub struct ResourceStore {
     routes: BTreeMap<Arc<str>, Arc<RouteConfiguration>>,
     /// Secrets by name.
     pub secrets: Secrets,
-    /// Asked for, and not there after Envoy's initial fetch timeout: not waited for any longer.
+    /// Subscribed resources that did not arrive within the initial fetch timeout. Warming does not wait for them.
     absent: BTreeSet<(Kind, Arc<str>)>,
 }
 
@@ -114,7 +114,7 @@ fn secret(content: &SecretContent) -> Secret {
 }
 
 impl ResourceStore {
-    /// Takes a resource that arrived.
+    /// Adds or replaces a received resource.
     pub fn put(&mut self, parsed: Parsed) {
         match parsed {
             Parsed::Cluster(cluster) => {
@@ -136,7 +136,7 @@ impl ResourceStore {
         }
     }
 
-    /// Forgets a resource that is gone.
+    /// Removes a deleted resource.
     pub fn remove(&mut self, kind: Kind, name: &str) {
         match kind {
             Kind::Cluster => drop(self.clusters.remove(name)),
@@ -147,7 +147,7 @@ impl ResourceStore {
         }
     }
 
-    /// Stops waiting for a resource that did not come.
+    /// Stops waiting for a resource that did not arrive.
     pub fn give_up(&mut self, kind: Kind, name: Arc<str>) {
         self.absent.insert((kind, name));
     }
@@ -163,7 +163,7 @@ impl ResourceStore {
         present || self.absent.contains(&(kind, name.clone()))
     }
 
-    /// The names that have to be subscribed to.
+    /// Returns the names of the resources of `kind` to subscribe to.
     #[must_use]
     pub fn subscriptions(&self, kind: Kind) -> BTreeSet<Arc<str>> {
         match kind {
@@ -198,7 +198,7 @@ impl ResourceStore {
         }
     }
 
-    /// What is waited for.
+    /// Returns the resources that warming is still waiting for.
     #[must_use]
     pub fn missing(&self) -> Vec<(Kind, Arc<str>)> {
         let mut missing = Vec::new();
@@ -213,7 +213,7 @@ impl ResourceStore {
         missing
     }
 
-    /// Drops what nothing refers to any more.
+    /// Removes resources that are not referenced.
     pub fn prune(&mut self) {
         let endpoints = self.subscriptions(Kind::Endpoint);
         self.endpoints.retain(|name, _| endpoints.contains(name));
@@ -238,7 +238,7 @@ impl ResourceStore {
             && secrets.iter().all(|name| self.has(Kind::Secret, name))
     }
 
-    /// What changes from the snapshot in force to what is ready now.
+    /// Returns the update that turns the `current` snapshot into the set of resources that are ready.
     #[must_use]
     pub fn update(&self, current: &Snapshot) -> Update {
         let mut update = Update::default();

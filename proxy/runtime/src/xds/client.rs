@@ -1,7 +1,7 @@
-//! The incremental stream: subscribe, take what comes, acknowledge or refuse it, and go to another server when it
-//! breaks. What was taken stays in force meanwhile.
+//! Incremental (delta) xDS stream: subscribes to resources, ACKs or NACKs each response, and fails over to another
+//! server when the stream breaks. The accepted configuration stays active in the meantime.
 //!
-//! Each stream asks for a certificate of a new key, and for another when that is half over.
+//! Each stream requests a certificate for a new key, and renews it after half of its lifetime.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -36,42 +36,43 @@ use crate::tls;
 
 const PATH: &str =
     "/envoy.service.discovery.v3.AggregatedDiscoveryService/DeltaAggregatedResources";
-/// How long connecting to a server may take before the next is tried.
+/// Timeout for connecting to a server before the next one is tried.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// The first pause after all servers failed; it doubles.
+/// Initial backoff after all servers have failed. It doubles after each failure.
 const MIN_BACKOFF: Duration = Duration::from_millis(25);
-/// The longest: a proxy finds a control plane that came back within this time.
+/// Maximum backoff. It bounds how long a proxy takes to find a control plane that has recovered.
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
-/// Envoy's initial fetch timeout: after it a cluster without endpoints has none, and a listener without routes
-/// answers 404.
+/// Envoy's initial fetch timeout. After it, a cluster without endpoints becomes active with none, and a listener
+/// without routes returns 404.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long a renewal is waited for: servers of older releases certify one key for each stream.
+/// Timeout for a certificate renewal, after which a new stream is opened. Servers of older releases sign only one key
+/// per stream.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(3);
-/// A stream that lasted this long was healthy: the pauses start over.
+/// A stream that lasts this long counts as healthy and resets the backoff.
 const HEALTHY_STREAM_DURATION: Duration = Duration::from_secs(10);
-/// A server that does not answer pings for this long is gone.
+/// HTTP/2 keepalive interval and timeout for the connection to a server.
 const KEEPALIVE: Duration = Duration::from_secs(5);
-/// Errors named in one refusal; a refusal is read by people.
+/// Maximum number of errors in one NACK, which keeps it readable.
 const MAX_ERRORS: usize = 16;
-/// Invalid argument: gRPC's code in a refusal.
+/// The gRPC status INVALID_ARGUMENT, used in a NACK.
 const INVALID_ARGUMENT: i32 = 3;
 
-/// Where configuration comes from.
+/// Settings of the xDS client.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Servers, each as `host:port`, in the order of preference.
+    /// Servers as `host:port`, in order of preference.
     pub servers: Vec<String>,
-    /// The file of the authorities that sign the servers' certificates; none speaks in the clear.
+    /// CA bundle file that verifies the servers' certificates. `None` disables TLS.
     pub ca_file: Option<PathBuf>,
-    /// The name in their certificates; none is the host.
+    /// Name expected in the servers' certificates. Defaults to the server's host.
     pub server_name: Option<String>,
-    /// The file of our token, read for each stream since it is rotated.
+    /// Token file. It is read again for each stream because the token is rotated.
     pub token: Option<PathBuf>,
-    /// Who we are.
+    /// The xDS node that identifies this proxy.
     pub node: Node,
 }
 
-/// Why a server could not be used.
+/// The reason that a server could not be used.
 #[derive(Debug, Error)]
 pub(super) enum ConnectError {
     #[error("{0:?} is not host:port")]
@@ -98,13 +99,13 @@ struct Client {
     resources: ResourceStore,
     versions: BTreeMap<(Kind, Arc<str>), String>,
     subscribed: BTreeMap<Kind, BTreeSet<Arc<str>>>,
-    /// When a missing resource was first missed.
+    /// Time since which each missing resource has been awaited.
     missing_since: BTreeMap<(Kind, Arc<str>), Instant>,
-    /// The servers have said which listeners there are; for a gateway that nothing is bound to yet, none.
+    /// True once an LDS response has been accepted. It may be empty, for a gateway that has no configuration yet.
     listeners_received: bool,
-    /// When the certificate that this stream has brought is half over.
+    /// Time at which to renew the certificate that was issued on this stream.
     renewal: Option<Instant>,
-    /// Another was asked for, and `renewal` is when it is waited for no longer.
+    /// True while a renewal is pending. `renewal` then holds its deadline.
     renewing: bool,
 }
 
@@ -190,7 +191,8 @@ async fn run_on(shared: Arc<Shared>, net: Rc<dyn Net>, options: Rc<Options>, ser
     }
 }
 
-/// Puts a certificate that was asked for together with its key. Servers of older releases send one of their making.
+/// Pairs a certificate issued for the proxy's CSR with its private key. Servers of older releases send a key that they
+/// generated instead.
 fn with_key(mut parsed: Parsed, key: &PendingKey) -> Result<Parsed, String> {
     if let Parsed::Secret(secret) = &mut parsed
         && let SecretContent::IssuedChain(chain) = secret.content.clone()
@@ -281,7 +283,7 @@ pub(super) async fn dial(
 }
 
 impl Client {
-    /// Makes a key, and has a request ask for its certificate.
+    /// Generates a key and attaches its CSR to `request`.
     fn new_key(&self, request: &mut DeltaDiscoveryRequest) -> Result<PendingKey, ConnectError> {
         let key = PendingKey::generate()?;
         let node = request.node.insert(self.options.node.clone());
@@ -387,7 +389,7 @@ impl Client {
         Ok(key)
     }
 
-    /// The next response; none when something that is missing was waited for long enough.
+    /// Returns the next response, or `None` when the fetch timeout of a missing resource expires.
     async fn next(
         &mut self,
         responses: &mut Responses,
@@ -433,7 +435,7 @@ impl Client {
         }
     }
 
-    /// Subscribes to what clusters and listeners refer to, and to nothing else.
+    /// Updates the subscriptions to exactly the resources that clusters and listeners refer to.
     async fn subscribe(&mut self, requests: &Requests) -> Result<(), StreamError> {
         for kind in [Kind::Endpoint, Kind::Route, Kind::Secret] {
             let wanted = self.resources.subscriptions(kind);
@@ -526,8 +528,8 @@ impl Client {
             error_detail: nack,
             ..DeltaDiscoveryRequest::default()
         };
-        // What clusters and listeners refer to is asked for before they are acknowledged: the server then sends it
-        // before the routes that need it.
+        // Subscribe to dependencies before ACKing clusters and listeners, so that the server sends them before the
+        // routes that need them.
         self.subscribe(requests).await?;
         tracing::trace!(bytes = request.encoded_len(), "acknowledged");
         requests.send(&request).await

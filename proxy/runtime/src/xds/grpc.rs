@@ -1,4 +1,5 @@
-//! One bidirectional gRPC stream over our own HTTP/2, so that it runs wherever [`Net`](crate::net::Net) does.
+//! Minimal streaming gRPC client on this crate's HTTP/2 implementation, so that it works over any
+//! [`Net`](crate::net::Net).
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -18,33 +19,34 @@ use crate::body::Body;
 use crate::h1::BodyError;
 use crate::h2;
 
-/// The largest message taken: all clusters of a large mesh in one response have a few MiB.
+/// Maximum size of a received message. A response with all clusters of a large mesh is a few MiB.
 const MAX_MESSAGE_BYTES: usize = 64 * 1024 * 1024;
-/// Messages that wait to be sent: one acknowledgement a kind, and subscriptions.
+/// Maximum number of queued outgoing messages: one ACK per resource type, plus subscriptions.
 const MAX_OUTGOING: usize = 64;
-/// Asks a server that loses quorum to keep the stream open: the proxy leaves by itself if another server has quorum.
+/// Header that tells a server to keep the stream open when it loses quorum. The proxy fails over by itself if another
+/// server has quorum.
 const CLIENT_FAILOVER: HeaderName = HeaderName::from_static("trireme-client-failover");
-/// What a gRPC message has before it.
+/// Size of the prefix of a gRPC message: the compression flag and the length.
 pub const PREFIX_BYTES: usize = 5;
 
-/// Why a stream ended.
+/// The reason that a gRPC stream ended.
 #[derive(Debug, Error)]
 pub enum StreamError {
-    /// HTTP/2 broke.
+    /// The HTTP/2 connection or stream failed.
     #[error("{0}")]
     Http(String),
-    /// The server refused.
+    /// The server returned a non-2xx HTTP status.
     #[error("HTTP status {0}")]
     Status(u16),
-    /// gRPC's status.
+    /// The server returned a gRPC error status.
     #[error("gRPC status {code}: {message}")]
     Grpc {
-        /// Its code.
+        /// The `grpc-status` value.
         code: String,
-        /// What the server says.
+        /// The `grpc-message` value.
         message: String,
     },
-    /// A message is compressed, too large, or none.
+    /// A message is compressed, too large or malformed.
     #[error("{0}")]
     Message(String),
     /// The server ended the stream.
@@ -52,18 +54,18 @@ pub enum StreamError {
     Ended,
 }
 
-/// A message as gRPC carries it.
+/// Encodes a message with the gRPC length prefix.
 pub fn framed(message: &impl Message) -> Bytes {
     let length = message.encoded_len();
     let mut bytes = BytesMut::with_capacity(PREFIX_BYTES + length);
     bytes.put_u8(0);
     bytes.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
-    // The buffer has room: it grows.
+    // Encoding cannot fail, because the buffer grows as needed.
     let _ = message.encode(&mut bytes);
     bytes.freeze()
 }
 
-/// A body of the messages that a channel brings.
+/// A body that streams the messages received from a channel.
 pub struct Outgoing(pub mpsc::Receiver<Bytes>);
 
 impl http_body::Body for Outgoing {
@@ -80,15 +82,15 @@ impl http_body::Body for Outgoing {
     }
 }
 
-/// Sends messages.
+/// The sending half of a gRPC stream.
 #[derive(Clone)]
 pub struct Requests(mpsc::Sender<Bytes>);
 
 impl Requests {
-    /// Sends one.
+    /// Sends a message.
     ///
     /// # Errors
-    /// When the stream has ended.
+    /// Fails if the stream has ended.
     pub async fn send<M: Message>(&self, message: &M) -> Result<(), StreamError> {
         self.0
             .send(framed(message))
@@ -97,7 +99,7 @@ impl Requests {
     }
 }
 
-/// Receives messages.
+/// The receiving half of a gRPC stream.
 pub struct Responses {
     body: Body,
     buffer: BytesMut,
@@ -123,10 +125,10 @@ fn status(headers: &Headers) -> Option<StreamError> {
 }
 
 impl Responses {
-    /// The next message.
+    /// Receives the next message.
     ///
     /// # Errors
-    /// When the stream ended or broke.
+    /// Fails if the stream has ended or failed.
     pub async fn next<M: Message + Default>(&mut self) -> Result<M, StreamError> {
         loop {
             if let Some(message) = self.take_message()? {
@@ -177,10 +179,10 @@ impl Responses {
     }
 }
 
-/// Opens a stream. Completes when the server has accepted it.
+/// Opens a bidirectional stream and waits for the server to accept it.
 ///
 /// # Errors
-/// When it does not.
+/// Fails if the server does not accept the call.
 pub async fn open(
     sender: &h2::Sender,
     https: bool,

@@ -17,14 +17,15 @@ use crate::h2;
 use crate::net::Net;
 
 const MEMBERS_PATH: &str = "/trireme.v1.Members/Watch";
-/// Limit for connecting to a server and receiving its first report. A server takes up to 2 s to find that it has no quorum.
+/// Timeout for connecting to a server and receiving its first report. A server takes up to 2 s to detect that it has no
+/// quorum.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Backoff between searches for a server with quorum. Every proxy searches while the cluster has none, so the maximum bounds
 /// the TLS handshakes on the surviving servers.
 const MIN_SEARCH_BACKOFF: Duration = Duration::from_millis(500);
 const MAX_SEARCH_BACKOFF: Duration = Duration::from_secs(16);
 
-/// `trireme.v1.MemberList`.
+/// The `trireme.v1.MemberList` message.
 #[derive(Clone, PartialEq, prost::Message)]
 struct MemberList {
     #[prost(bool, tag = "1")]
@@ -43,7 +44,7 @@ pub(super) struct Target {
 struct Rotation {
     configured: Vec<String>,
     known: KnownServers,
-    /// Counts the attempts at load balancers, and at the other addresses.
+    /// Number of attempts made at load balancers (index 0) and at the other addresses (index 1).
     attempts: [usize; 2],
 }
 

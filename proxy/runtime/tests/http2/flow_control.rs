@@ -6,7 +6,7 @@ use trireme_proxy::h2::{STREAM_WINDOW_BYTES, Sender};
 
 use super::*;
 
-/// Together, their stream windows are many times the connection window.
+/// Enough streams that their windows add up to many times the connection window.
 const STALLED_STREAMS: usize = 40;
 
 /// Sends exactly `bytes`, each chunk only after the peer has granted the window for it.

@@ -1,4 +1,4 @@
-//! A client's frames by hand: what RFC 9113 has refused and with which code, windows both ways, floods, draining.
+//! Tests with hand-built client frames: RFC 9113 error codes, flow control in both directions, floods and draining.
 
 use std::time::Duration;
 
@@ -407,7 +407,7 @@ fn handles_pings_settings_padding_and_unknown_frames() {
             .await;
         let (status, body) = client.response(1).await;
         assert_eq!((status.as_u16(), &*body), (200, &b"POST shop /x 4 1"[..]));
-        // A block in three frames.
+        // A header block split over three frames.
         let block = head("GET", "/in/pieces", &[]);
         client
             .send(&[
@@ -475,7 +475,8 @@ fn server_respects_client_windows() {
             .await;
         let first = client.wait_for(DATA).await;
         assert_eq!((first.payload.len(), first.flags), (10, 0));
-        // Less than was sent already: the window is negative now, and 5 more do not change that.
+        // Shrinking the initial window below the amount already sent makes the window negative, and 5 more bytes still
+        // allow no data.
         client
             .send(&[setting(4, 0), frame(WINDOW_UPDATE, 0, 1, &[0, 0, 0, 5])])
             .await;
@@ -488,7 +489,7 @@ fn server_respects_client_windows() {
         client.send(&[setting(4, 5000)]).await;
         let rest = client.wait_for(DATA).await;
         assert_eq!((rest.payload.len(), rest.flags), (988, END_STREAM));
-        // The connection's window is 65,535 of which 1,000 are used.
+        // The connection window of 65,535 bytes limits the response even if the stream window is larger.
         let mut client = Client::new(server_config(options())).await;
         client.send(&[setting(4, 1 << 20)]).await;
         client.send(&[post(1, "/echo", &[])]).await;
@@ -518,7 +519,7 @@ fn client_exceeding_stream_window_is_reset() {
         let mut small = options();
         small.stream_window = 20_000;
         let mut client = Client::new(server_config(small)).await;
-        // Until the client knows our settings it may send the protocol's default.
+        // Until the client acknowledges the server's SETTINGS, it may use the protocol's default window.
         client.send(&[post(1, "/hang", &[])]).await;
         for _ in 0..3 {
             client.send(&[frame(DATA, 0, 1, &[0; 16_384])]).await;
@@ -596,7 +597,8 @@ fn reset_and_ping_floods_are_bounded() {
         }
         let received_frame = client.wait_for(GOAWAY).await;
         assert_eq!(Reason(received_frame.u32_at(4)), Reason::ENHANCE_YOUR_CALM);
-        // Pings whose answers nobody takes: reading stops, memory is bounded, and it goes on afterwards.
+        // A PING flood whose acknowledgements are not read pauses the server's reading, which bounds memory. Reading
+        // resumes afterwards.
         let mut client = Client::new(server_config(options())).await;
         let pings = frame(PING, 0, 0, b"a flood.").repeat(10_000);
         let (mut read, mut write) = tokio::io::split(client.stream);
@@ -633,7 +635,7 @@ fn drain_sends_goaway_and_finishes_streams() {
             (i32::MAX.unsigned_abs(), Reason::NO_ERROR)
         );
         let ping = client.wait_for(PING).await;
-        // Sent before it heard.
+        // This request crosses the first GOAWAY in flight, so it is still served.
         client
             .send(&[get(3, "/crossing"), frame(PING, 1, 0, &ping.payload)])
             .await;

@@ -1,4 +1,4 @@
-//! HTTP/2 as peers meet it: by frames made by hand, and by the `h2` crate on either side.
+//! HTTP/2 integration tests, with hand-built frames and with the `h2` crate as client and as server.
 
 mod flow_control;
 mod frames;
@@ -20,7 +20,7 @@ use trireme_proxy::{Body, Drain, Response};
 use trireme_proxy_core::config::Http2Options;
 use trireme_proxy_core::head::RequestHead;
 
-/// Longer than anything here takes, unless it hangs.
+/// Timeout of each test. Only a hang reaches it.
 const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 const DATA: u8 = 0;
@@ -108,7 +108,7 @@ async fn handle(request: Request, body: Body) -> Response {
     }
 }
 
-/// Serves one connection; gives its other end, and what becomes of it.
+/// Serves one in-memory connection. Returns the client's end and the server task.
 fn spawn_server(
     config: ServerConfig,
 ) -> (DuplexStream, tokio::task::JoinHandle<Result<Ended, Broken>>) {
@@ -132,7 +132,7 @@ fn setting(name: u16, value: u32) -> Vec<u8> {
     frame(SETTINGS, 0, 0, &payload)
 }
 
-/// Literal header fields without indexing (RFC 7541 §6.2.2).
+/// Encodes literal header fields without indexing (RFC 7541 §6.2.2).
 fn fields(list: &[(&str, &str)]) -> Vec<u8> {
     let mut bytes = Vec::new();
     for (name, value) in list {
@@ -172,7 +172,7 @@ fn post(stream: u32, path: &str, more: &[(&str, &str)]) -> Vec<u8> {
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// A frame that was read.
+/// A frame received from the server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Frame {
     kind: u8,
@@ -194,7 +194,7 @@ struct Client {
 }
 
 impl Client {
-    /// After the preface and empty settings.
+    /// Connects and sends the preface and an empty SETTINGS frame.
     async fn new(config: ServerConfig) -> Self {
         let (stream, task) = spawn_server(config);
         let mut client = Self {
@@ -209,7 +209,7 @@ impl Client {
     }
 
     async fn send(&mut self, frames: &[Vec<u8>]) {
-        // It may have been closed already.
+        // Ignore errors, because the server may already have closed the connection.
         let _ = self.stream.write_all(&frames.concat()).await;
     }
 
@@ -227,7 +227,7 @@ impl Client {
         })
     }
 
-    /// The next frame of such a kind.
+    /// Reads frames until one of type `kind` arrives, and returns it.
     async fn wait_for(&mut self, kind: u8) -> Frame {
         while let Some(frame) = self.next().await {
             assert!(
@@ -243,7 +243,7 @@ impl Client {
         panic!("the connection closed before a frame of type {kind} arrived");
     }
 
-    /// The status and body of a stream's response.
+    /// Returns the status and body of a stream's response.
     async fn response(&mut self, stream: u32) -> (StatusCode, Vec<u8>) {
         let mut status = None;
         let mut body = Vec::new();

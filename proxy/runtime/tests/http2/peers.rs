@@ -1,8 +1,8 @@
-//! The `h2` crate as a peer, and properties of what is read and written.
+//! Interoperability tests against the `h2` crate, and property tests for HPACK and frame parsing.
 
 use super::*;
 
-/// A large body through the windows of both sides, several at a time.
+/// Several large bodies pass concurrently through the flow-control windows of both sides.
 #[test]
 fn large_bodies_pass_both_ways() {
     run(async {
@@ -40,7 +40,7 @@ fn large_bodies_pass_both_ways() {
 
 type Peer = h2::server::Connection<DuplexStream, Bytes>;
 
-/// Our client with the `h2` crate as its server.
+/// Connects the proxy's client to an `h2` server.
 async fn upstream() -> (trireme_proxy::h2::Sender, Peer) {
     let (ours, theirs) = tokio::io::duplex(1 << 20);
     let (sender, driver) = trireme_proxy::h2::connect(Box::new(ours), &Http2Options::default());
@@ -119,7 +119,7 @@ fn client_sends_requests_and_reports_errors() {
         assert_eq!(error, SendError::Lost(Lost::Refused));
         let error = lost(send("/reset", Body::Empty).await);
         assert_eq!(error, SendError::Lost(Lost::Reset(Reason::CANCEL)));
-        // Given up while it waits: the connection goes on.
+        // Cancelling a pending request leaves the connection usable.
         drop(send("/echo", Body::Boxed(Box::pin(Never))));
         assert!(send("/echo", Body::Empty).await.is_ok());
         lost(send("/go", Body::Empty).await);
@@ -188,7 +188,7 @@ fn map(list: &[(String, Vec<u8>)]) -> HeaderMap {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// HPACK both ways: the `h2` crate's encoder to our decoder, ours to its decoder, with both tables in use.
+    /// Round-trips headers between the `h2` crate's HPACK codec and the proxy's, using both dynamic tables.
     #[test]
     fn headers_round_trip_through_h2_crate(lists in some_headers()) {
         run(async {
@@ -220,7 +220,7 @@ proptest! {
         });
     }
 
-    /// Our encoder to our decoder, whatever table the peer allows.
+    /// The encoder's output decodes correctly for any table size that the peer allows.
     #[test]
     fn header_blocks_round_trip(lists in some_headers(), sizes in prop::collection::vec(0_usize..5000, 8)) {
         let (mut encoder, mut decoder) = (Encoder::new(), Decoder::new(4096));
@@ -242,8 +242,8 @@ proptest! {
         }
     }
 
-    /// A valid conversation with some octets changed, in pieces of any size: never a panic, and every frame is taken
-    /// or refused.
+    /// A valid byte sequence with random corruption and segmentation never causes a panic, and the result does not
+    /// depend on the segmentation.
     #[test]
     fn corrupt_input_does_not_panic(
         changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..6),

@@ -1,3 +1,5 @@
+//! Circuit breaker tests: limits on connections and pending requests.
+
 use std::rc::Rc;
 
 use tokio::io::AsyncWriteExt as _;

@@ -1,3 +1,5 @@
+//! Tests for configuration updates while the proxy is serving traffic.
+
 use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -72,7 +74,7 @@ fn configuration_updates_drop_no_requests() {
                 )],
                 ..Update::default()
             });
-            // Change the listener as well, now and then: it drains in-band.
+            // Occasionally change the listener too. Its connections drain through `Connection: close`.
             if round % 5 == 0 {
                 let mut changed = listener(
                     "http",

@@ -1,5 +1,4 @@
-//! Configuration over xDS: subscribed to, taken when it is complete, acknowledged or refused, and kept when the server
-//! is gone.
+//! xDS client tests: subscriptions, warming, ACK and NACK, and keeping the configuration while the server is down.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -31,7 +30,7 @@ use trireme_xds::{Kind, pack};
 
 use super::support::{LocalExecutor, get, ok, reserve_address, responding, run};
 
-/// A control plane in one test's hands.
+/// A mock xDS server that the test controls.
 #[derive(Clone, Default)]
 pub struct ControlPlane {
     requests: Rc<RefCell<VecDeque<DeltaDiscoveryRequest>>>,
@@ -142,7 +141,7 @@ impl ControlPlane {
             .expect("the stream should be open");
     }
 
-    /// The next request of that kind.
+    /// Waits for the next request for resource type `kind`.
     pub async fn request(&self, kind: Kind) -> DeltaDiscoveryRequest {
         loop {
             let next = self.requests.borrow_mut().pop_front();
@@ -325,13 +324,14 @@ fn applies_configuration_in_order_and_nacks_invalid_resources() {
             vec![("back", eds_cluster("back"))],
             &[],
         );
-        // Asked for before the clusters are acknowledged: a server sends routes after what was asked for by then.
+        // The proxy subscribes to endpoints before it ACKs the clusters, so that a server can send them before the
+        // routes.
         assert_eq!(
             plane.request(Kind::Endpoint).await.resource_names_subscribe,
             ["back"]
         );
         assert_eq!(plane.acknowledged(Kind::Cluster, "c1").await, None);
-        // Without its endpoints it is not in force.
+        // The cluster is still warming, because its endpoints have not arrived.
         assert!(shared.live().snapshot().clusters.is_empty());
         plane.send(
             Kind::Endpoint,
@@ -364,7 +364,7 @@ fn applies_configuration_in_order_and_nacks_invalid_resources() {
         }
         assert_eq!(get(at, "/").await.body, "well");
 
-        // Refused by name; the last good one stays.
+        // An invalid resource is NACKed by name, and the last valid version stays active.
         plane.send(
             Kind::Route,
             "r2",
@@ -379,7 +379,7 @@ fn applies_configuration_in_order_and_nacks_invalid_resources() {
         assert_eq!(get(at, "/").await.body, "well");
         assert_eq!(shared.control_plane().rejected, 1);
 
-        // The control plane goes; what is in force stays.
+        // The configuration stays active after the control plane goes down.
         task.abort();
         *plane.responses.borrow_mut() = None;
         while shared.control_plane().server.is_some() {

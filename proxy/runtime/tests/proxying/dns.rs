@@ -1,4 +1,4 @@
-//! Upstreams by name, as a name server in this process tells them.
+//! Tests for DNS clusters, against an in-process DNS server.
 
 use std::cell::{Cell, RefCell};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -21,10 +21,10 @@ use super::support::{
 };
 
 const NAME: &str = "api.example.com.";
-/// Of every answer: the least that the proxy obeys.
+/// TTL of every record. It is the shortest that the proxy honours.
 const TTL_SECS: u32 = 1;
 
-/// A name server that knows one name, and the address that it says; with the unspecified one, the name is deleted.
+/// A DNS server for a single name. Setting `record` to the unspecified address deletes the name.
 struct NameServer {
     resolver: Resolver,
     record: Rc<Cell<Ipv4Addr>>,
@@ -63,7 +63,7 @@ async fn name_server() -> NameServer {
     }
 }
 
-/// The real network, but for names.
+/// The real network with a custom resolver.
 struct CustomResolverNet(Resolver);
 
 impl Net for CustomResolverNet {
@@ -100,7 +100,7 @@ fn resolver_returns_addresses_and_ttl() {
     });
 }
 
-/// Upstreams on one port of two addresses of this machine, that say which they are.
+/// Starts two upstreams on the same port of different loopback addresses. Each responds with its own name.
 async fn two_upstreams() -> u16 {
     let first = TcpListener::bind("127.0.0.1:0").await.expect("bind");
     let port = first.local_addr().expect("address").port();
@@ -133,7 +133,7 @@ fn name_is_resolved_again_when_ttl_expires() {
         let port = two_upstreams().await;
         let mut cluster = Cluster::new("api", ClusterKind::StrictDns);
         cluster.dns.respect_ttl = true;
-        // Without its time to live the answer would hold for longer than this test may take.
+        // If the TTL were ignored, the next refresh would come after the test's timeout.
         cluster.dns.refresh_rate = std::time::Duration::from_secs(3600);
         let mut endpoints = Endpoints::new("api");
         let labels = Arc::new(Labels::default());

@@ -1,3 +1,5 @@
+//! HTTP/2 proxying tests: multiplexing, protocol translation, draining and malformed requests.
+
 use std::rc::Rc;
 
 use bytes::Bytes;
@@ -33,7 +35,7 @@ fn request(path: &str, body: &'static str) -> Request<Full<Bytes>> {
         .expect("request")
 }
 
-/// An upstream that speaks HTTP/2 and answers with the body and trailers.
+/// Starts an HTTP/2 upstream that echoes the body and sends trailers.
 async fn upstream() -> std::net::SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind");
     let address = listener.local_addr().expect("address");
@@ -230,7 +232,7 @@ fn drain_sends_goaway_and_finishes_streams() {
     });
 }
 
-/// The bytes of a frame.
+/// Encodes a frame.
 fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let length = u32::try_from(payload.len()).expect("short").to_be_bytes();
     let mut bytes = vec![length[1], length[2], length[3], kind, flags];
@@ -239,7 +241,7 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// Sends frames after the preface and reads until the proxy closes.
+/// Sends the preface and `frames`, then reads until the proxy closes the connection.
 async fn send_frames(proxy: &Proxy, frames: &[Vec<u8>]) -> Vec<u8> {
     let mut stream = TcpStream::connect(proxy.address).await.expect("connect");
     let mut bytes = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
@@ -247,7 +249,7 @@ async fn send_frames(proxy: &Proxy, frames: &[Vec<u8>]) -> Vec<u8> {
     for one in frames {
         bytes.extend_from_slice(one);
     }
-    // It may close before all is written.
+    // Ignore errors, because the proxy may close before everything is written.
     let _ = stream.write_all(&bytes).await;
     let mut reply = Vec::new();
     let _ = tokio::time::timeout(
@@ -258,7 +260,7 @@ async fn send_frames(proxy: &Proxy, frames: &[Vec<u8>]) -> Vec<u8> {
     reply
 }
 
-/// Kinds of frames in an answer.
+/// Returns the types of the frames in `bytes`.
 fn kinds(mut bytes: &[u8]) -> Vec<u8> {
     let mut kinds = Vec::new();
     while bytes.len() >= 9 {
@@ -270,7 +272,7 @@ fn kinds(mut bytes: &[u8]) -> Vec<u8> {
     kinds
 }
 
-/// Literal header fields without indexing (RFC 7541 §6.2.2).
+/// Encodes literal header fields without indexing (RFC 7541 §6.2.2).
 fn fields(list: &[(&str, &str)]) -> Vec<u8> {
     let mut bytes = Vec::new();
     for (name, value) in list {
@@ -380,7 +382,7 @@ fn rapid_resets_close_the_connection() {
         }
         let reply = send_frames(&proxy, &frames).await;
         assert!(kinds(&reply).contains(&GOAWAY), "{:?}", kinds(&reply));
-        // The proxy goes on serving others.
+        // The proxy keeps serving other clients.
         assert_eq!(
             super::support::get(proxy.address, "/none").await.status / 100,
             5

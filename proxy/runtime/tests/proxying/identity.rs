@@ -1,4 +1,4 @@
-//! The proxy's own certificate: asked for, renewed, and shown in the pod.
+//! Workload certificate tests: issuance, renewal, and exposure to applications in the pod.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -43,7 +43,7 @@ impl Mesh {
         }
     }
 
-    /// The next request for a certificate: a stream's first is with its clusters, later ones are with its secrets.
+    /// Waits for the next CSR. The first on a stream arrives with the CDS request, and later ones with SDS requests.
     async fn next_csr(&self, with: Kind) -> String {
         let node = loop {
             if let Some(node) = self.plane.request(with).await.node {
@@ -55,7 +55,8 @@ impl Mesh {
             .to_owned()
     }
 
-    /// Sends a certificate that ends so long after the proxy's start; tells whether it was taken.
+    /// Sends a certificate that expires `ttl_secs` after the proxy's start. Returns the NACK message if the proxy
+    /// rejects it.
     async fn issue(&self, request: &str, ttl_secs: u64) -> Result<rcgen::Certificate, String> {
         let mut csr = CertificateSigningRequestParams::from_pem(request).expect("valid CSR");
         csr.params.subject_alt_names = vec![SanType::URI(WEB.try_into().expect("valid URI"))];

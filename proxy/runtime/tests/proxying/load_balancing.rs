@@ -1,3 +1,5 @@
+//! Load balancing tests: round robin, weighted clusters and outlier detection.
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -62,7 +64,7 @@ fn weighted_clusters_split_traffic() {
             get(proxy.address, "/").await;
         }
         let share = one.requests.borrow().len();
-        // 30 % of 200 within five standard deviations of 6.5.
+        // The expected share is 30% of 200, within five standard deviations of 6.5.
         assert!((28..=92).contains(&share), "{share} of 200");
         assert_eq!(share + two.requests.borrow().len(), 200);
     });

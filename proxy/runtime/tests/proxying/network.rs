@@ -1,4 +1,4 @@
-//! The real network's own parts.
+//! Tests for the kernel-backed `Net` implementation.
 
 use std::net::SocketAddr;
 
@@ -25,7 +25,8 @@ fn original_dst_listener_is_dual_stack() {
         );
         connected.expect("connected");
         let accepted = accepted.expect("accepted");
-        // Not as ::ffff:127.0.0.1, and nothing redirected it.
+        // The address is reported as IPv4 rather than `::ffff:127.0.0.1`. Without redirection, the original destination
+        // is the local address.
         assert_eq!(
             (accepted.local, accepted.original),
             (address, Some(address))

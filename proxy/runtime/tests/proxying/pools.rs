@@ -1,4 +1,4 @@
-//! What a DestinationRule's `connectionPool` says of single connections.
+//! Tests for the per-connection settings of a DestinationRule's `connectionPool`.
 
 use std::convert::Infallible;
 use std::rc::Rc;
@@ -19,7 +19,7 @@ async fn proxy_to(back: Cluster) -> Proxy {
     http(vec![route("/", action)], vec![back]).await
 }
 
-/// Whether the kernel's timer for probes runs on a connection to this port of the loopback.
+/// Returns true if the kernel's TCP keepalive timer is running on a connection to this loopback port.
 fn has_keepalive_timer(port: u16) -> bool {
     const ESTABLISHED: &str = "01";
     const KEEPALIVE_TIMER: &str = "02:";
@@ -35,7 +35,7 @@ fn has_keepalive_timer(port: u16) -> bool {
 
 #[test]
 fn tcp_keepalive_is_enabled_only_when_configured() {
-    /// The table is read in pieces while others change it, and a line may be missed.
+    /// Number of reads of the socket table. It is not read atomically, so a single read may miss a line.
     const ATTEMPTS: usize = 20;
     run(async {
         for keepalive in [None, Some(TcpKeepalive::default())] {
@@ -58,7 +58,7 @@ fn streams_over_connection_limit_open_another_connection() {
         let mut back = cluster("back", &[listener.local_addr().expect("address")]);
         back.http.protocol = HttpProtocol::Http2;
         back.http.http2.max_concurrent_streams = Some(2);
-        // Nobody is answered before all are there.
+        // The upstream responds only after all requests have arrived.
         let all = Rc::new(Barrier::new(CONCURRENT_REQUESTS));
         let service = hyper::service::service_fn(move |_| {
             let all = all.clone();

@@ -1,3 +1,5 @@
+//! HTTP/1.1 proxying tests: forwarding, bodies, upgrades, mirroring and disconnects.
+
 use std::sync::Arc;
 
 use trireme_proxy_core::config::{Fraction, Mirror, RouteAction, Upgrade};
@@ -46,7 +48,7 @@ fn forwards_requests_and_responses() {
             );
             assert!(response.head.contains("date: "), "{}", response.head);
         }
-        // Kept alive on both sides.
+        // Both the downstream and the upstream connection were reused.
         assert_eq!(back.connections.get(), 1);
         let seen = back.requests.borrow();
         for expected in [
@@ -275,7 +277,7 @@ fn client_disconnect_releases_upstream_resources() {
                 .await
                 .unwrap_or_default();
             seen.borrow_mut().push(request);
-            // Never answers; sees the proxy close.
+            // Never respond, and wait for the proxy to close the connection.
             let _ = stream.read(&mut [0_u8; 1]).await;
             seen.borrow_mut().push("closed".into());
         })
@@ -368,7 +370,7 @@ fn connection_past_max_duration_is_not_reused() {
         tokio::time::sleep(std::time::Duration::from_millis(60)).await;
         client.request(request).await;
         assert_eq!(back.connections.get(), 2);
-        // Who it is for is said once a connection, before all else.
+        // The PROXY protocol header is sent once per connection, before any other data.
         let own = client.stream.local_addr().expect("local address");
         let proxy_header = format!("PROXY TCP4 127.0.0.1 127.0.0.1 {} ", own.port());
         let seen = back.requests.borrow();

@@ -1,3 +1,5 @@
+//! Tests for retries, timeouts and upstream failures.
+
 use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;

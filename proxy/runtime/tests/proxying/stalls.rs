@@ -16,7 +16,7 @@ use super::support::{
     with_manager,
 };
 
-/// More than the connection window holds stream windows.
+/// Enough streams that their windows add up to more than the connection window.
 const STALLED_STREAMS: usize = 12;
 /// Larger than the protocol's initial window, so it needs window updates.
 const BODY_BYTES: usize = 100_000;

@@ -1,4 +1,4 @@
-//! A proxy in this process, upstreams of every temper, and a client that sees bytes.
+//! Test support: an in-process proxy, scriptable upstreams and a raw HTTP/1.1 client.
 
 use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
@@ -21,7 +21,7 @@ use trireme_proxy_core::config::{
     RouteSource, Snapshot, TrafficDirection, VirtualHost,
 };
 
-/// Longer than anything here takes, unless it hangs.
+/// Timeout of each test. Only a hang reaches it.
 const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub fn run<F: Future>(test: F) -> F::Output {
@@ -37,7 +37,7 @@ pub fn run<F: Future>(test: F) -> F::Output {
     })
 }
 
-/// Runs hyper's tasks on this thread.
+/// Executor that runs hyper's tasks on the current thread.
 #[derive(Clone, Copy, Debug)]
 pub struct LocalExecutor;
 
@@ -47,7 +47,8 @@ impl<F: Future<Output = ()> + 'static> hyper::rt::Executor<F> for LocalExecutor 
     }
 }
 
-/// An address that nobody listens on and nobody else is given: proxies share theirs with whoever else has bound it so.
+/// Returns an address that has no listener, and reserves it so that the kernel gives it to no other test. Proxies bind
+/// with `SO_REUSEPORT` and would otherwise share a port silently.
 pub fn reserve_address() -> SocketAddr {
     let reserved = Socket::new(Domain::IPV4, Type::STREAM, None).expect("socket");
     reserved.set_reuse_address(true).expect("set SO_REUSEADDR");
@@ -55,7 +56,7 @@ pub fn reserve_address() -> SocketAddr {
     let any = SocketAddr::from(([127, 0, 0, 1], 0));
     reserved.bind(&any.into()).expect("bind");
     let address = reserved.local_addr().expect("address").as_socket();
-    // Until the tests end.
+    // Keep the port reserved until the test process exits.
     std::mem::forget(reserved);
     address.expect("IPv4 address")
 }
@@ -164,12 +165,12 @@ impl Drop for Proxy {
     }
 }
 
-/// A proxy with this configuration; `address` is where it serves.
+/// Starts a proxy with this configuration. `address` is the address of its listener.
 pub async fn proxy(snapshot: Snapshot, address: SocketAddr) -> Proxy {
     proxy_on(Rc::new(System), snapshot, address).await
 }
 
-/// The same on another network.
+/// Starts a proxy like [`proxy`], on a custom network.
 pub async fn proxy_on(net: Rc<dyn Net>, snapshot: Snapshot, address: SocketAddr) -> Proxy {
     let shared = Shared::new(Peer::default(), 42, 1_700_000_000_000_000_000);
     shared.replace(snapshot);
@@ -190,7 +191,7 @@ pub async fn proxy_on(net: Rc<dyn Net>, snapshot: Snapshot, address: SocketAddr)
     }
 }
 
-/// A proxy that serves these routes to these clusters by HTTP.
+/// Starts an HTTP proxy with these routes and clusters.
 pub async fn http(list: Vec<Route>, clusters: Vec<Cluster>) -> Proxy {
     with_manager(manager(list), clusters).await
 }
@@ -208,15 +209,15 @@ pub async fn with_manager(manager: HttpConnectionManager, clusters: Vec<Cluster>
     proxy(snapshot, address).await
 }
 
-/// What an upstream does with a connection.
+/// A running test upstream.
 pub struct Upstream {
     pub address: SocketAddr,
-    /// Requests that it saw, whole.
+    /// The complete requests that the upstream has received.
     pub requests: Rc<RefCell<Vec<String>>>,
     pub connections: Rc<Cell<u32>>,
 }
 
-/// An upstream that runs `serve` for each connection.
+/// Starts an upstream that runs `serve` for each connection.
 pub async fn upstream<S, F>(serve: S) -> Upstream
 where
     S: Fn(TcpStream, Rc<RefCell<Vec<String>>>) -> F + 'static,
@@ -240,7 +241,7 @@ where
     }
 }
 
-/// Reads one request: head, and body by Content-Length or chunks.
+/// Reads one request: the head, and a body framed by `Content-Length` or chunked encoding.
 pub async fn read_request(stream: &mut TcpStream, rest: &mut Vec<u8>) -> Option<String> {
     let mut buffer = [0_u8; 64 * 1024];
     loop {
@@ -272,7 +273,7 @@ pub async fn read_request(stream: &mut TcpStream, rest: &mut Vec<u8>) -> Option<
     }
 }
 
-/// An upstream that answers each request by what `answer` makes of it.
+/// Starts an upstream that sends the result of `respond` for each request.
 pub async fn responding(respond: impl Fn(&str) -> String + 'static) -> Upstream {
     let respond = Rc::new(respond);
     upstream(move |mut stream, seen| {
@@ -291,7 +292,7 @@ pub async fn responding(respond: impl Fn(&str) -> String + 'static) -> Upstream 
     .await
 }
 
-/// A response of so much text.
+/// Builds a 200 response with this body.
 pub fn ok(body: &str) -> String {
     status("200 OK", body)
 }
@@ -318,7 +319,7 @@ impl RawResponse {
     }
 }
 
-/// A client's connection.
+/// A raw HTTP/1.1 client connection.
 pub struct Client {
     pub stream: TcpStream,
     rest: Vec<u8>,
@@ -336,7 +337,7 @@ impl Client {
         self.stream.write_all(bytes.as_bytes()).await.expect("send");
     }
 
-    /// The next response; none when the connection ends before it is whole.
+    /// Reads the next response. Returns `None` if the connection closes before it is complete.
     pub async fn receive(&mut self) -> Option<RawResponse> {
         let mut buffer = [0_u8; 64 * 1024];
         loop {
@@ -383,7 +384,7 @@ pub async fn get(address: SocketAddr, path: &str) -> RawResponse {
         .await
 }
 
-/// A statistic by Envoy's name, as the administration shows it.
+/// Returns a statistic by its Envoy name, as the admin API reports it.
 pub fn stat(proxy: &Proxy, name: &str) -> u64 {
     let mut out = String::new();
     trireme_proxy::telemetry::stats::write(&proxy.shared, &mut out);

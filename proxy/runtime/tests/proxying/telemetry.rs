@@ -1,4 +1,5 @@
-//! What is told of requests that go to no service, metrics that are overridden, and listeners that are closed from outside.
+//! Tests for metric labels of requests that reach no service, metric overrides, and closing listeners through the drain
+//! signal.
 
 use std::sync::Arc;
 
@@ -15,7 +16,7 @@ use super::support::{
     route, run,
 };
 
-/// Host and name of the service that requests to `path` are counted for.
+/// Returns the destination service host and name under which requests to `path` are counted.
 async fn destination_service(path: &str) -> (String, String) {
     let upstream = responding(|_| ok("yes")).await;
     let mut known = cluster("known", &[upstream.address]);
@@ -48,7 +49,7 @@ fn requests_are_labelled_with_destination_service() {
             destination_service("/known").await,
             of("shop.default", "shop")
         );
-        // No cluster: by the client's own word.
+        // Without a cluster, the request's authority is used.
         assert_eq!(destination_service("/direct").await, of("shop", "shop"));
         assert_eq!(
             destination_service("/else").await,

@@ -1,3 +1,5 @@
+//! TLS tests: termination, origination, server verification, SNI passthrough and certificate rotation.
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -90,7 +92,7 @@ fn originating(ca: &TestCa, names: &[&str]) -> UpstreamTls {
     }
 }
 
-/// An upstream that ends TLS by our own listener code, in front of a plain one.
+/// Starts a second proxy that terminates TLS in front of a plaintext upstream.
 async fn tls_upstream(
     ca: &TestCa,
     behind: &Upstream,
@@ -242,7 +244,7 @@ fn active_pool_presents_rotated_certificate() {
         let mut hcm = manager(list);
         hcm.forward_client_cert = ForwardClientCert::SanitizeSet;
         hcm.client_cert_details.dns = true;
-        // Each request has a connection of its own.
+        // Use a new connection for each request.
         hcm.max_requests_per_connection = Some(1);
         let mut secured = chain(Filter::Http(Arc::new(hcm)));
         let mut termination = terminating(ca.issue("back.test"));

@@ -1,3 +1,5 @@
+//! TCP proxy and protocol detection tests.
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,7 +32,7 @@ fn relays_both_directions_with_half_close() {
             let mut all = Vec::new();
             stream.read_to_end(&mut all).await.expect("read");
             seen.borrow_mut().push(all.len().to_string());
-            // Answers after the client has ended.
+            // Respond after the client has half-closed.
             stream.write_all(&all).await.expect("write");
         })
         .await;
@@ -63,7 +65,7 @@ fn server_first_protocol_is_not_delayed() {
         })
         .await;
         let address = reserve_address();
-        // It inspects, but no chain differs by what would be found: no wait.
+        // The inspectors are enabled, but no filter chain depends on their result, so the proxy does not wait for data.
         let mut inspecting = listener("tcp", address, vec![chain(tcp("back"))]);
         inspecting.listener_filters = ListenerFilters {
             tls_inspector: true,

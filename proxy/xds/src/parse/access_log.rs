@@ -1,4 +1,4 @@
-//! Access logs and formats.
+//! Parses access log configuration: sinks, filters and formats.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -157,7 +157,7 @@ fn substitution(format: &core::SubstitutionFormatString) -> ParseResult<AccessLo
     }
 }
 
-/// A format that makes one text.
+/// Parses a substitution format that produces plain text. JSON formats are rejected.
 pub(super) fn text(format: &core::SubstitutionFormatString) -> ParseResult<Format> {
     use core::substitution_format_string::Format as Proto;
     #[allow(deprecated)]
@@ -179,7 +179,7 @@ pub(super) fn text(format: &core::SubstitutionFormatString) -> ParseResult<Forma
     Format::parse(&text).map_err(|error| invalid_field("text_format", error.to_string()))
 }
 
-/// Envoy writes the members in the order of their keys.
+/// Parses a JSON log format. Fields are sorted by key, which is the order in which Envoy writes them.
 fn json(fields: &google::Struct) -> ParseResult<AccessLogFormat> {
     let mut members = Vec::with_capacity(fields.fields.len());
     for (name, value) in &fields.fields {

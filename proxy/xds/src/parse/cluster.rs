@@ -1,4 +1,4 @@
-//! Clusters.
+//! Parses Envoy clusters (CDS).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,10 +19,9 @@ use crate::{type_url, unpack};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const BUFFER_LIMIT_BYTES: u32 = 1 << 20;
-/// Envoy allows no faster refresh.
+/// Envoy's lower bound for `dns_refresh_rate`.
 const MIN_DNS_REFRESH: Duration = Duration::from_millis(1);
-/// The address that Istio binds connections to the workload itself to, so that interception
-/// leaves them alone.
+/// The wildcard source address, which is equivalent to not binding the upstream connection.
 const ANY_ADDRESS: &str = "0.0.0.0";
 
 pub(super) fn cluster(message: &proto::Cluster) -> ParseResult<Cluster> {
@@ -206,7 +205,7 @@ fn bind(message: &core::BindConfig) -> ParseResult<UpstreamBind> {
     if source.address == ANY_ADDRESS {
         return Ok(UpstreamBind::Any);
     }
-    // A further address for endpoints of one family changes nothing for those of the other.
+    // Extra source addresses are ignored: an address for one IP family does not affect endpoints of the other.
     ip(&source.address)
         .map(UpstreamBind::Address)
         .at("source_address.address")
@@ -242,7 +241,7 @@ fn sockets(message: &proto::Cluster, cluster: &mut Cluster) -> ParseResult<()> {
     Ok(())
 }
 
-/// The version of the PROXY protocol's header, and the socket inside.
+/// If the socket is a PROXY protocol wrapper, returns the protocol version and the inner transport socket.
 fn proxy_protocol(
     socket: &core::TransportSocket,
 ) -> ParseResult<Option<(u8, core::TransportSocket)>> {
@@ -274,12 +273,12 @@ fn proxy_protocol(
     }
 }
 
-/// Of an original destination cluster.
+/// Applies the load balancer settings of an `ORIGINAL_DST` cluster.
 pub(super) fn original_dst(
     config: &proto::cluster::OriginalDstLbConfig,
     cluster: &mut Cluster,
 ) -> ParseResult<()> {
-    /// Envoy's header where none is named.
+    /// Envoy's default header for the original destination.
     const HEADER: &str = "x-envoy-original-dst-host";
     unsupported(config.metadata_key.is_some(), "metadata_key")?;
     if config.use_http_header {

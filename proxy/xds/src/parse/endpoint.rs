@@ -1,4 +1,4 @@
-//! Endpoints.
+//! Parses `ClusterLoadAssignment` resources (EDS).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,10 +13,10 @@ use crate::metadata::{self, ENVOY_LB, ENVOY_TRANSPORT_SOCKET_MATCH, ISTIO};
 use crate::pb::envoy::config::core::v3 as core;
 use crate::pb::envoy::config::endpoint::v3 as proto;
 
-/// Envoy counts priorities from 0 to this.
+/// Highest endpoint priority value that Envoy accepts.
 const MAX_PRIORITY: u32 = 128;
 
-/// `by_name`: hosts may be names, which a cluster of a DNS kind resolves.
+/// Parses a load assignment. If `allow_hostnames` is true, addresses may be DNS names, which a DNS cluster resolves.
 pub(super) fn endpoints(
     message: &proto::ClusterLoadAssignment,
     allow_hostnames: bool,
@@ -61,7 +61,7 @@ pub(super) fn endpoints(
     Ok(endpoints)
 }
 
-/// Labels that were read already: endpoints of one workload share theirs.
+/// Interns labels and hostnames, so that the endpoints of a workload share one copy.
 #[derive(Default)]
 struct Interner {
     labels: BTreeMap<LabelKey, Arc<Labels>>,
@@ -206,7 +206,7 @@ fn endpoint(
     })
 }
 
-/// Priorities without a gap: failover goes from one to the next.
+/// Checks that priorities are contiguous from 0, because failover moves from one priority to the next.
 fn check_priorities(endpoints: &Endpoints) -> ParseResult<()> {
     let given: std::collections::BTreeSet<u32> = endpoints
         .localities

@@ -1,4 +1,4 @@
-//! Why a resource is refused: the field, the reason, the object.
+//! Parse errors, which identify the field, the reason and the source object of a rejected resource.
 
 use std::fmt;
 
@@ -7,16 +7,16 @@ use trireme_proxy_core::config::ConfigError;
 use crate::pb::envoy::config::core::v3::Metadata;
 use crate::{Kind, UnpackError, metadata};
 
-/// A resource that cannot be applied. Its text is the NACK's.
+/// Error for an xDS resource that cannot be applied. Its `Display` text is sent in the NACK.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ParseError {
-    /// None where the resource is of a type that is not known.
+    /// The resource type, or `None` if the type is unknown.
     pub kind: Option<Kind>,
     pub resource: String,
-    /// Path of the field in Envoy's message; empty for the whole.
+    /// Path of the field in the Envoy message. Empty if the error applies to the whole resource.
     pub field: String,
     pub reason: String,
-    /// The Kubernetes object that caused that part of the resource, as its metadata names it.
+    /// The Kubernetes object from which the invalid part was generated, according to the resource's metadata.
     pub object: Option<String>,
 }
 
@@ -70,10 +70,10 @@ impl fmt::Display for ParseError {
 
 impl std::error::Error for ParseError {}
 
-/// A refusal on its way up from the field where it arose.
+/// A field-level error that accumulates its field path as it propagates to the top-level resource.
 #[derive(Debug)]
 pub(super) struct FieldError {
-    /// The field's path, innermost first.
+    /// Segments of the field path, innermost first.
     path: Vec<String>,
     reason: String,
     object: Option<String>,
@@ -106,7 +106,7 @@ impl From<UnpackError> for FieldError {
     }
 }
 
-/// A refusal of the value at hand.
+/// Creates an error for the value being parsed.
 pub(super) fn reason(reason: impl Into<String>) -> FieldError {
     FieldError {
         path: Vec::new(),
@@ -115,7 +115,7 @@ pub(super) fn reason(reason: impl Into<String>) -> FieldError {
     }
 }
 
-/// A refusal of a field of the message at hand.
+/// Creates an error for a field of the message being parsed.
 pub(super) fn invalid_field(field: &str, message: impl Into<String>) -> FieldError {
     FieldError {
         path: vec![field.to_owned()],
@@ -124,7 +124,7 @@ pub(super) fn invalid_field(field: &str, message: impl Into<String>) -> FieldErr
     }
 }
 
-/// Refuses a field that is set and that we do not honour.
+/// Returns an error for the unsupported `field` if `set` is true.
 pub(super) fn unsupported(set: bool, field: &str) -> ParseResult<()> {
     if set {
         return Err(invalid_field(field, "is not supported by this proxy"));
@@ -132,19 +132,19 @@ pub(super) fn unsupported(set: bool, field: &str) -> ParseResult<()> {
     Ok(())
 }
 
-/// The same for the first of several.
+/// Returns an error for the first of the unsupported fields that is set.
 pub(super) fn reject_any_set(fields: &[(bool, &str)]) -> ParseResult<()> {
     fields
         .iter()
         .try_for_each(|(set, field)| unsupported(*set, field))
 }
 
-/// Where a refusal arose, added on its way up.
+/// Adds location context to an error as it propagates.
 pub(super) trait At<T> {
     fn at(self, field: &str) -> ParseResult<T>;
-    /// In the element of this index (and name, where it has one) of a list.
+    /// Adds a list element to the error's path, identified by its name if it has one and by its index otherwise.
     fn at_element(self, field: &str, index: usize, name: &str) -> ParseResult<T>;
-    /// The innermost object that is named wins.
+    /// Records the source object from the metadata, unless a more deeply nested one is already recorded.
     fn caused_by(self, metadata: Option<&Metadata>) -> ParseResult<T>;
 }
 
@@ -180,7 +180,7 @@ impl<T, E: Into<FieldError>> At<T> for Result<T, E> {
     }
 }
 
-/// Reads each element of a list.
+/// Parses each element of a list, adding the element's index to any error.
 pub(super) fn each<M, T>(
     field: &str,
     list: &[M],

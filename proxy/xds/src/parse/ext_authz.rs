@@ -1,4 +1,4 @@
-//! Envoy's `ext_authz`, and how services are named that the proxy calls.
+//! Parses Envoy's `ext_authz` filters and the gRPC and HTTP service references that filters call.
 
 use std::time::Duration;
 
@@ -17,10 +17,10 @@ use crate::pb::envoy::extensions::filters::network::ext_authz::v3 as network;
 use crate::pb::envoy::r#type::matcher::v3::ListStringMatcher;
 use crate::pb::google::protobuf as google;
 
-/// Envoy's defaults.
+/// Envoy's default `ext_authz` timeout.
 const DEFAULT_TIMEOUT: Duration = Duration::from_millis(200);
 const STATUS_ON_ERROR: u16 = 403;
-/// Stands for a timeout of zero, which is none in Envoy: Istio's default for authorizers.
+/// Replaces a zero timeout, which Envoy treats as no timeout. The value is Istio's default for `ext_authz` providers.
 const ZERO_TIMEOUT_FALLBACK: Duration = Duration::from_secs(600);
 
 fn timeout(given: Option<&google::Duration>, default: Duration) -> ParseResult<Duration> {
@@ -53,7 +53,7 @@ pub(super) fn grpc_callee(
     })
 }
 
-/// With the path in its address.
+/// Parses an `HttpUri` into the service to call and the path of the URI.
 pub(super) fn http_callee(
     message: Option<&core::HttpUri>,
     default_timeout: Duration,

@@ -1,4 +1,4 @@
-//! Faults and CORS, and what virtual hosts and routes say to filters.
+//! Parses fault injection, CORS and the `typed_per_filter_config` of virtual hosts and routes.
 
 use std::sync::Arc;
 
@@ -103,7 +103,7 @@ pub(super) fn cors(message: &cors::CorsPolicy) -> ParseResult<CorsPolicy> {
     })
 }
 
-/// CORS in its old place, on the virtual host or the route's action.
+/// Parses the deprecated `cors` field of a virtual host or route action.
 pub(super) fn legacy_cors(message: &route::CorsPolicy) -> ParseResult<CorsPolicy> {
     let enabled = message
         .enabled_specifier
@@ -125,7 +125,7 @@ pub(super) fn legacy_cors(message: &route::CorsPolicy) -> ParseResult<CorsPolicy
     })
 }
 
-/// `typed_per_filter_config` of one level.
+/// Parses the `typed_per_filter_config` of one level of a route configuration.
 pub(super) fn overrides<'a>(
     configured: impl IntoIterator<Item = (&'a String, &'a Any)>,
 ) -> ParseResult<FilterOverrides> {

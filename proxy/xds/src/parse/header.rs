@@ -1,4 +1,4 @@
-//! Additions and removals of headers.
+//! Parses header mutations: headers to add and to remove.
 
 use trireme_proxy_core::config::{AppendAction, HeaderAddition, HeaderChanges};
 
@@ -38,7 +38,7 @@ fn addition(option: &core::HeaderValueOption) -> ParseResult<HeaderAddition> {
         std::str::from_utf8(&header.raw_value)
             .map_err(|_| invalid_field("header.raw_value", "must be UTF-8"))?
     };
-    // The old boolean wins over the default of the new action, as in Envoy.
+    // As in Envoy, the deprecated `append` flag takes precedence over the default of `append_action`.
     #[allow(deprecated)]
     let append = option.append.as_ref().map(|append| append.value);
     let action = match (append, HeaderAppendAction::try_from(option.append_action)) {
@@ -68,7 +68,7 @@ fn addition(option: &core::HeaderValueOption) -> ParseResult<HeaderAddition> {
     Ok(addition)
 }
 
-/// The four lists that every level of a route configuration has.
+/// Parses the request and response header additions and removals of one level of a route configuration.
 pub(super) fn changes(
     request_add: &[core::HeaderValueOption],
     request_remove: &[String],

@@ -1,4 +1,4 @@
-//! The HTTP connection manager.
+//! Parses Envoy's HTTP connection manager (HCM).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,9 +18,9 @@ use crate::pb::envoy::extensions::filters::network::http_connection_manager::v3 
 use crate::pb::envoy::extensions::http::header_formatters::preserve_case::v3::PreserveCaseFormatterConfig;
 use crate::type_url;
 
-/// Envoy's largest size of request headers.
+/// Envoy's upper limit for `max_request_headers_kb`.
 const MAX_REQUEST_HEADERS_KB: u32 = 8192;
-/// A setting of HTTP/2 windows may not be smaller than the protocol's default.
+/// Lower limit for HTTP/2 window sizes: the protocol's default.
 const MIN_WINDOW_BYTES: u32 = 65_535;
 const MAX_WINDOW_BYTES: u32 = 0x7fff_ffff;
 
@@ -527,7 +527,7 @@ fn reply_filter(
             for one in &filter.filters {
                 reply_filter(one, statuses, flags)?;
             }
-            // The mapper asks for both where both are given.
+            // A mapper with both statuses and flags requires both to match, so it cannot express an OR of the two.
             unsupported(!statuses.is_empty() && !flags.is_empty(), "or_filter")
         }
         _ => Err(invalid_field(

@@ -1,4 +1,4 @@
-//! The filters of an HTTP connection manager.
+//! Parses the HTTP filter chain of an HTTP connection manager.
 
 use std::sync::Arc;
 
@@ -19,8 +19,8 @@ use crate::pb::envoy::extensions::filters::network::http_connection_manager::v3 
 use crate::pb::google::protobuf::Any;
 use crate::{type_url, unpack};
 
-/// Filters of Istio's sidecars that change nothing here: statistics are kept by every proxy of
-/// ours, peers are known by other means, and ALPN follows from the cluster.
+/// Istio sidecar filters that are accepted but have no effect: the proxy always collects stats, identifies peers by
+/// other means, and derives ALPN from the cluster.
 const IGNORED_FILTERS: &[&str] = &[
     "istio.stats",
     "istio.metadata_exchange",

@@ -1,9 +1,9 @@
-//! What is passed over, and why that is no loss.
+//! The list of Envoy fields that the proxy ignores, with the reason for each.
 
-/// Fields of Envoy's messages that [`parse`](super) does not read, and why passing them over does
-/// not change what a request meets. Everything else that is not honoured is refused.
+/// Envoy fields that [`parse`](super) ignores, each with the reason why request handling is unaffected. All other
+/// unsupported fields are rejected.
 pub const IGNORED: &[(&str, &str)] = &[
-    // Everywhere.
+    // All resource types.
     (
         "*.runtime_key",
         "runtime overrides are not supported, so the default value always applies",
@@ -74,7 +74,7 @@ pub const IGNORED: &[(&str, &str)] = &[
         "network filter rbac: enforcement_type",
         "RBAC is evaluated when a connection opens, before data is sent in either direction",
     ),
-    // The HTTP connection manager.
+    // HTTP connection manager.
     (
         "Route.tracing, Decorator.propagate, CustomTag.value_type, OpenTelemetryConfig.max_cache_size, set_*",
         "sampling is configured per listener and spans are exported in one format; responses are unaffected",

@@ -1,4 +1,4 @@
-//! Envoy's `jwt_authn`, with keys that come in the configuration.
+//! Parses Envoy's `jwt_authn` filter. Only inline JWKS are supported.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use super::route::route_match;
 use super::value::{header_name, inline, optional_header_name, text, texts};
 use crate::pb::envoy::extensions::filters::http::jwt_authn::v3 as proto;
 
-/// Envoy's default.
+/// Envoy's default for `clock_skew_seconds`.
 const DEFAULT_CLOCK_SKEW_SECS: u64 = 60;
 
 type Issuers<'a> = BTreeMap<&'a str, Arc<Issuer>>;

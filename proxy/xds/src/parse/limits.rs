@@ -1,4 +1,4 @@
-//! Circuit breakers and outlier detection.
+//! Parses circuit breaker thresholds and outlier detection.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::pb::google::protobuf::{self as google, UInt32Value};
 
 pub(super) fn thresholds(message: &proto::CircuitBreakers) -> ParseResult<Thresholds> {
     let mut thresholds = Thresholds::default();
-    // The first of a priority counts, as in Envoy.
+    // As in Envoy, the first entry for each priority is used.
     let (mut default, mut high) = (None, None);
     for (index, one) in message.thresholds.iter().enumerate() {
         let of = match RoutingPriority::try_from(one.priority) {
@@ -108,7 +108,7 @@ pub(super) fn outlier(message: &proto::OutlierDetection) -> ParseResult<OutlierD
         message.base_ejection_time.as_ref(),
         default.base_ejection_time,
     )?;
-    // Where it is not given, the longest is Envoy's default or the base, whichever is longer.
+    // If unset, `max_ejection_time` is the larger of Envoy's default and `base_ejection_time`.
     let max_ejection_time = longer(
         "max_ejection_time",
         message.max_ejection_time.as_ref(),

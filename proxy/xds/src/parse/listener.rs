@@ -1,4 +1,4 @@
-//! Listeners, their filters and chains.
+//! Parses Envoy listeners (LDS), including listener filters and filter chains.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,11 +31,11 @@ use crate::pb::envoy::r#type::v3::{HashPolicy as TcpHashPolicy, hash_policy};
 use crate::pb::google::protobuf::Any;
 use crate::{type_url, unpack};
 
-/// Envoy's default for what is buffered of a connection.
+/// Envoy's default for `per_connection_buffer_limit_bytes`.
 const BUFFER_LIMIT_BYTES: u32 = 1 << 20;
 const LISTENER_FILTERS_TIMEOUT: Duration = Duration::from_secs(15);
 const TCP_IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
-/// The listener of a program that is a member without a proxy stands for no socket.
+/// Placeholder address for the API listener of a proxyless gRPC client, which has no socket.
 const NO_ADDRESS: std::net::SocketAddr =
     std::net::SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::UNSPECIFIED), 0);
 
@@ -132,7 +132,7 @@ pub(super) fn listener(message: &proto::Listener) -> ParseResult<Listener> {
     })
 }
 
-/// Two chains that take the same connections: Envoy refuses the listener, and so do we.
+/// Rejects a listener with two filter chains that have identical match criteria, as Envoy does.
 fn check_distinct(chains: &[FilterChain]) -> ParseResult<()> {
     for (index, chain) in chains.iter().enumerate() {
         if let Some(same) = chains[..index]
@@ -201,7 +201,7 @@ fn listener_filter(
     } else if url == type_url::<ProxyProtocol>() {
         filters.proxy_protocol = true;
     } else if url == type_url::<OriginalSrc>() {
-        // Where the proxy's upstream connections take the client's address, the cluster says so.
+        // The source address of upstream connections is configured on the cluster instead.
         return Err(invalid_field(
             "typed_config",
             "original_src is not supported by this proxy",
@@ -215,7 +215,7 @@ fn listener_filter(
     Ok(())
 }
 
-/// A predicate that is a choice of port ranges.
+/// Parses a `filter_disabled` predicate that consists of a union of port ranges.
 fn ports(predicate: &proto::ListenerFilterChainMatchPredicate) -> ParseResult<PortRanges> {
     let mut ranges = PortRanges::default();
     add_ports(&mut ranges, predicate)?;
@@ -230,7 +230,7 @@ fn add_ports(
     match &predicate.rule {
         Some(Rule::DestinationPortRange(range)) => {
             let bound = |value: i32| {
-                // The end is one past the last port; 65,536 stands for all that follow.
+                // The end of the range is exclusive. 65,536, meaning all remaining ports, is clamped to `u16::MAX`.
                 u16::try_from(value.min(i32::from(u16::MAX))).map_err(|_| {
                     invalid_field(
                         "destination_port_range",
@@ -347,7 +347,8 @@ fn chain_match(message: &proto::FilterChainMatch) -> ParseResult<FilterChainMatc
     })
 }
 
-/// The chain's last filter decides; what stands before it is ours or changes nothing.
+/// Parses a chain's network filters into its authorization filters and its terminal filter. Filters with no effect are
+/// skipped.
 fn filters(messages: &[proto::Filter]) -> ParseResult<(Vec<NetworkAuthzFilter>, Filter)> {
     use proto::filter::ConfigType;
     let (mut access, mut last) = (Vec::new(), Filter::Close);
@@ -382,7 +383,7 @@ fn filters(messages: &[proto::Filter]) -> ParseResult<(Vec<NetworkAuthzFilter>, 
     Ok((access, last))
 }
 
-/// None where it is another kind of filter.
+/// Parses a network RBAC or `ext_authz` filter. Returns `None` for other filter types.
 fn guards(any: &Any) -> ParseResult<Option<Vec<NetworkAuthzFilter>>> {
     if any.type_url == type_url::<ExtAuthz>() {
         let authorizer = ext_authz::network_filter(&unpack(any)?)?;
@@ -405,8 +406,8 @@ fn guards(any: &Any) -> ParseResult<Option<Vec<NetworkAuthzFilter>>> {
     .map(Some)
 }
 
-/// Istio's filters that exchange what our proxies learn otherwise, and statistics, which every
-/// proxy of ours keeps.
+/// Returns true for Istio's metadata exchange and stats filters. The proxy identifies peers by other means and always
+/// collects stats.
 fn is_ignored(name: &str, any: &Any) -> bool {
     matches!(name, "istio.metadata_exchange" | "istio.stats")
         || any.type_url.ends_with("stats.PluginConfig")

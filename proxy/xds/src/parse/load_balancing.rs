@@ -1,4 +1,4 @@
-//! How a cluster's hosts are chosen: policy, localities, panic, subsets, slow start.
+//! Parses a cluster's load balancing settings: policy, locality, panic threshold, subsets and slow start.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +20,7 @@ use crate::pb::envoy::r#type::v3::Percent;
 use crate::pb::google::protobuf::{Any, Duration as ProtoDuration, UInt64Value};
 use crate::{type_url, unpack};
 
-/// Envoy's largest ring, and its largest table of Maglev's.
+/// Envoy's upper limits for the ring hash size and the Maglev table size.
 const MAX_RING_SIZE: u64 = 8 * 1024 * 1024;
 const MAX_TABLE_SIZE: u64 = 5_000_011;
 const MIN_WEIGHT_PERCENT: f64 = 10.0;
@@ -34,7 +34,7 @@ pub(super) fn balancing(message: &proto::Cluster, cluster: &mut Cluster) -> Pars
         cluster.subsets = (!subsets.selectors.is_empty()).then(|| Arc::new(subsets));
     }
     if let Some(policy) = &message.load_balancing_policy {
-        // The new form, which wins over the old.
+        // `load_balancing_policy` takes precedence over the legacy `lb_policy`.
         return extension(policy, cluster).at("load_balancing_policy");
     }
     let config = message.lb_config.as_ref();
@@ -91,7 +91,7 @@ pub(super) fn balancing(message: &proto::Cluster, cluster: &mut Cluster) -> Pars
     check_provided(cluster)
 }
 
-/// Original destination and only that chooses its hosts itself.
+/// Checks that the policy is `CLUSTER_PROVIDED` if and only if the cluster type is `ORIGINAL_DST`.
 fn check_provided(cluster: &Cluster) -> ParseResult<()> {
     let original = cluster.kind == ClusterKind::OriginalDst;
     let provided = cluster.lb == LbPolicy::ClusterProvided;
@@ -245,7 +245,7 @@ fn common_lb(config: &of::CommonLbConfig) -> ParseResult<CommonLb> {
     }
     if let Some(set) = &config.override_host_status {
         use core::HealthStatus;
-        // By default unknown and healthy hosts only; more is for sessions bound to a host.
+        // Only the default statuses, unknown and healthy, are supported. Others are used for stateful sessions.
         let usual = [HealthStatus::Unknown as i32, HealthStatus::Healthy as i32];
         let more = set.statuses.iter().any(|status| !usual.contains(status));
         unsupported(more, "override_host_status")?;
@@ -315,7 +315,7 @@ fn subsets(config: &of::LbSubsetConfig) -> ParseResult<SubsetLb> {
     })
 }
 
-/// `load_balancing_policy`: the first policy that is known counts, as in Envoy.
+/// Parses `load_balancing_policy`. As in Envoy, the first supported policy in the list is used.
 fn extension(message: &proto::LoadBalancingPolicy, cluster: &mut Cluster) -> ParseResult<()> {
     let mut unknown = Vec::new();
     for policy in &message.policies {

@@ -1,4 +1,4 @@
-//! Matchers of strings, headers, query parameters and metadata.
+//! Parses string, header, query parameter and metadata matchers.
 
 use trireme_proxy_core::config::{
     HeaderMatch, HeaderMatcher, QueryMatch, QueryMatcher, Regex, RegexRewrite, StringMatch,
@@ -29,7 +29,8 @@ pub(super) fn regex_rewrite(rewrite: &proto::RegexMatchAndSubstitute) -> ParseRe
     })
 }
 
-/// RE2's rules: a backslash is followed by a digit of a group that exists, or by a backslash.
+/// Validates a substitution by RE2's rules: a backslash must be followed by the digit of an existing group or by
+/// another backslash.
 fn check_substitution(pattern: &Regex, substitution: &str) -> ParseResult<()> {
     let groups = groups(pattern.source());
     let mut chars = substitution.chars();
@@ -53,7 +54,7 @@ fn check_substitution(pattern: &Regex, substitution: &str) -> ParseResult<()> {
     Ok(())
 }
 
-/// Capturing groups of an expression that is known to be one.
+/// Counts the capture groups in a valid regular expression.
 fn groups(source: &str) -> usize {
     let bytes = source.as_bytes();
     let (mut count, mut index, mut in_class) = (0, 0, false);
@@ -108,7 +109,7 @@ pub(super) fn header(matcher: &route::HeaderMatcher) -> ParseResult<HeaderMatche
             ignore_case: false,
         })
     };
-    // The old spellings stand beside string_match in what is still written today.
+    // The deprecated specifiers are still in use alongside `string_match`.
     #[allow(deprecated)]
     let specifier = match &matcher.header_match_specifier {
         None => HeaderMatch::Present(true),

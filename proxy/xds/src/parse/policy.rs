@@ -1,4 +1,4 @@
-//! Policies of routes: retries, hashes, rewrites, redirects, direct responses, mirrors.
+//! Parses route policies: retries, hash policies, rewrites, redirects, direct responses and mirroring.
 
 use std::time::Duration;
 
@@ -18,10 +18,10 @@ use crate::pb::envoy::config::route::v3 as route;
 use crate::pb::envoy::extensions::retry::priority::previous_priorities::v3::PreviousPrioritiesConfig;
 use crate::unpack;
 
-/// Bodies of direct responses are in every proxy's memory: Envoy's default limit.
+/// Envoy's default size limit for direct response bodies, which every proxy keeps in memory.
 const MAX_DIRECT_BODY_BYTES: usize = 4096;
 const BASE_INTERVAL: Duration = Duration::from_millis(25);
-/// The largest back-off is this many times the base where it is not given.
+/// The default maximum retry backoff, as a multiple of the base interval.
 const MAX_INTERVAL_FACTOR: u32 = 10;
 const RATE_LIMITED_MAX_INTERVAL: Duration = Duration::from_secs(300);
 
@@ -55,7 +55,7 @@ pub(super) fn retry(message: &route::RetryPolicy) -> ParseResult<RetryPolicy> {
             back_off.base_interval.as_ref(),
         )?
         .ok_or_else(|| invalid_field("retry_back_off.base_interval", "must be given"))?
-        // Envoy counts in whole milliseconds and rounds less up to one.
+        // Envoy uses whole milliseconds and rounds smaller values up to 1 ms.
         .max(Duration::from_millis(1)),
         None => BASE_INTERVAL,
     };
@@ -115,7 +115,7 @@ pub(super) fn retry(message: &route::RetryPolicy) -> ParseResult<RetryPolicy> {
     })
 }
 
-/// Envoy's default where the field has proto3's zero.
+/// Returns the maximum host selection attempts, or Envoy's default of 1 if the field is unset (zero).
 fn host_selection(attempts: i64) -> u32 {
     match u32::try_from(attempts) {
         Ok(0) | Err(_) => 1,
@@ -173,7 +173,7 @@ fn rate_limited(
     })
 }
 
-/// Hedging would send a request twice: only a policy that does nothing is accepted.
+/// Rejects a hedge policy unless it has no effect. Hedging, which sends a request more than once, is not supported.
 pub(super) fn reject_hedging(message: Option<&route::HedgePolicy>) -> ParseResult<()> {
     let Some(policy) = message else {
         return Ok(());
@@ -255,7 +255,7 @@ pub(super) fn path_rewrite(action: &route::RouteAction) -> ParseResult<Option<Pa
     Ok(given.pop())
 }
 
-/// Envoy's new field is a format; text without operators says the same in both.
+/// Parses `path_rewrite`, which is a format string in Envoy. Only literal paths without `%` operators are supported.
 fn full_path(field: &str, path: std::sync::Arc<str>) -> ParseResult<PathRewrite> {
     unsupported(path.contains('%'), field)?;
     Ok(PathRewrite::Full(path))

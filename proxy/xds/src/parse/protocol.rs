@@ -1,4 +1,4 @@
-//! Which HTTP a cluster's endpoints are spoken to in, and how.
+//! Parses a cluster's upstream HTTP protocol options.
 
 use trireme_proxy_core::config::{HttpProtocol, HttpProtocolOptions};
 
@@ -11,7 +11,7 @@ use crate::pb::envoy::extensions::upstreams::http::v3 as proto;
 use crate::pb::envoy::extensions::upstreams::tcp::v3::TcpProtocolOptions;
 use crate::{metadata, type_url, unpack};
 
-/// The key under which Envoy looks for options of HTTP.
+/// The `typed_extension_protocol_options` key for HTTP options.
 const HTTP_OPTIONS_KEY: &str = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions";
 
 pub(super) fn options(message: &Cluster) -> ParseResult<HttpProtocolOptions> {
@@ -44,7 +44,7 @@ pub(super) fn options(message: &Cluster) -> ParseResult<HttpProtocolOptions> {
     Ok(options)
 }
 
-/// What stood in the cluster itself before there was the extension.
+/// Applies the deprecated protocol fields of `Cluster`, which predate the `HttpProtocolOptions` extension.
 #[allow(deprecated)]
 fn legacy_fields(message: &Cluster, options: &mut HttpProtocolOptions) -> ParseResult<()> {
     use crate::pb::envoy::config::cluster::v3::cluster::ClusterProtocolSelection;

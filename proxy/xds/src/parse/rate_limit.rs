@@ -1,4 +1,4 @@
-//! Local and global rate limits, and the descriptors that routes make for them.
+//! Parses the local and global rate limit filters and the descriptor actions of routes.
 
 use trireme_proxy_core::config::{
     Descriptor, DescriptorAction, DescriptorEntry, Fraction, HeaderValueMatch, LocalRateLimit,
@@ -16,11 +16,11 @@ use crate::pb::envoy::extensions::filters::http::local_ratelimit::v3 as local_pr
 use crate::pb::envoy::extensions::filters::http::ratelimit::v3 as global_proto;
 use crate::pb::envoy::r#type::v3 as proto;
 
-/// Envoy refuses faster refills than this.
+/// Shortest token bucket fill interval that Envoy accepts.
 const MIN_FILL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(50);
 const DEFAULT_TIMEOUT: std::time::Duration = std::time::Duration::from_millis(20);
 const TOO_MANY_REQUESTS: u16 = 429;
-/// Stages are numbered from 0 to this.
+/// Highest rate limit stage number. Stages start at 0.
 const MAX_STAGE: u32 = 10;
 
 fn bucket(message: &proto::TokenBucket) -> ParseResult<TokenBucket> {
@@ -43,7 +43,7 @@ fn bucket(message: &proto::TokenBucket) -> ParseResult<TokenBucket> {
     })
 }
 
-/// A status that is below 400 counts as 429, as in Envoy.
+/// Returns the status for rate-limited requests. As in Envoy, a value below 400 is replaced with 429.
 fn rate_limited_status(status: Option<&proto::HttpStatus>) -> u16 {
     let code = status.and_then(|status| u16::try_from(status.code).ok());
     code.filter(|code| *code >= 400)
@@ -173,7 +173,7 @@ pub(super) fn global(message: &global_proto::RateLimit) -> ParseResult<RateLimit
     })
 }
 
-/// One of a route's, virtual host's or filter's `rate_limits`.
+/// Parses one `rate_limits` entry of a route, virtual host or filter.
 pub(super) fn rate_limit(message: &RouteRateLimit) -> ParseResult<RateLimit> {
     unsupported(message.limit.is_some(), "limit")?;
     unsupported(message.hits_addend.is_some(), "hits_addend")?;

@@ -1,4 +1,4 @@
-//! Who may do what: Envoy's RBAC, of requests and of connections.
+//! Parses the rules of Envoy's HTTP and network RBAC filters.
 
 use std::sync::Arc;
 
@@ -13,10 +13,10 @@ use super::{matcher, route};
 use crate::pb::envoy::config::rbac::v3 as proto;
 use crate::pb::envoy::r#type::matcher::v3::{PathMatcher, path_matcher};
 
-/// Ports end before this.
+/// Exclusive upper bound for port numbers.
 const PORT_LIMIT: u32 = 1 << 16;
 
-/// What a filter tries, and then what it enforces.
+/// Parses an RBAC filter into its shadow rules, followed by its enforced rules.
 pub(super) fn guards(
     enforced: Option<&proto::Rbac>,
     shadow: Option<&proto::Rbac>,
@@ -170,7 +170,7 @@ fn principal(message: &proto::Principal) -> ParseResult<AccessMatch> {
             let name = authenticated.principal_name.as_ref().map(matcher::string);
             AccessMatch::Authenticated(name.transpose().at("authenticated.principal_name")?)
         }
-        // The name of old; today's for the same is the next.
+        // `source_ip` is the deprecated name for `direct_remote_ip`.
         Some(Identifier::SourceIp(range)) => AccessMatch::PeerAddress(cidr(range).at("source_ip")?),
         Some(Identifier::DirectRemoteIp(range)) => {
             AccessMatch::PeerAddress(cidr(range).at("direct_remote_ip")?)

@@ -1,4 +1,4 @@
-//! Route configurations.
+//! Parses route configurations (RDS).
 
 use std::sync::Arc;
 
@@ -72,7 +72,7 @@ pub(super) fn configuration(
     Ok(RouteConfiguration::new(parts)?)
 }
 
-/// What the whole configuration allows its parts.
+/// Limits that a route configuration sets for its virtual hosts and routes.
 struct Limits {
     direct_body_bytes: Option<usize>,
 }
@@ -166,7 +166,7 @@ fn virtual_host(message: &proto::VirtualHost, limits: &Limits) -> ParseResult<Vi
     })
 }
 
-/// A star stands alone, or first (`*.example.com`), or last (`www.example.*`).
+/// Validates a domain. A wildcard must be the whole domain, a prefix (`*.example.com`) or a suffix (`www.example.*`).
 fn check_domain(domain: &str) -> ParseResult<()> {
     let stars = domain.matches('*').count();
     let placed = domain.starts_with('*') || domain.ends_with('*');
@@ -285,12 +285,11 @@ pub(super) fn template(any: Option<&google::Any>) -> ParseResult<PathMatch> {
     Ok(PathMatch::Template(Regex::new(&expression)?))
 }
 
-/// What Envoy allows in one segment of a path: RFC 3986's pchar without the percent sign, which
-/// its matcher adds.
+/// Characters that Envoy allows in a path segment: RFC 3986 `pchar`, plus the percent sign that Envoy's matcher adds.
 const SEGMENT_CHARS: &str = r"[a-zA-Z0-9\-._~%!$&'()+,;:@]";
 
-/// Envoy's URI template: `*` is one segment, `**` any number at the end, `{name=pattern}` a
-/// pattern with a name.
+/// Converts an Envoy URI template to a regular expression. `*` matches one segment, `**` matches any number of trailing
+/// segments, and `{name=pattern}` is a named pattern.
 fn template_expression(template: &str) -> ParseResult<String> {
     let Some(path) = template.strip_prefix('/') else {
         return Err(reason(format!("{template:?} must begin with '/'")));
@@ -341,7 +340,7 @@ fn template_expression(template: &str) -> ParseResult<String> {
     Ok(expression)
 }
 
-/// Where the segment that `text` begins with ends: at a slash outside braces.
+/// Returns the end of the first segment of `text`: the first slash outside braces, or the end of the string.
 fn segment_end(text: &str) -> usize {
     let mut depth = 0;
     for (index, ch) in text.char_indices() {

@@ -1,4 +1,4 @@
-//! Tracing, and changes to Istio's metrics.
+//! Parses tracing configuration and overrides of Istio's standard metrics.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,14 +20,15 @@ use crate::pb::envoy::r#type::v3::Percent;
 use crate::pb::stats::PluginConfig;
 use crate::unpack;
 
-/// OpenTelemetry's default for its exporters.
+/// Default timeout of OpenTelemetry exporters.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Envoy's default.
+/// Envoy's default for `max_path_tag_length`.
 const MAX_PATH_BYTES: u32 = 256;
-/// Where a filter chain's metadata has the settings of Istio's filter of statistics, which a stock Envoy lacks.
+/// Filter chain metadata key for the configuration of Istio's stats filter. It is carried as metadata because stock
+/// Envoy lacks the filter.
 const STATS: &str = "istio.stats";
 
-/// Envoy's attributes that a label can have as its value.
+/// Envoy attributes that can be used as metric label values, with their equivalent format operators.
 const ATTRIBUTES: &[(&str, &str)] = &[
     ("request.host", "%REQ(:authority)%"),
     ("request.method", "%REQ(:method)%"),
@@ -180,7 +181,7 @@ pub(super) fn metrics(metadata: Option<&Metadata>) -> ParseResult<Arc<[MetricOve
     Ok(all.at(STATS)?.concat().into())
 }
 
-/// As Prometheus allows it.
+/// Converts a name to a valid Prometheus label name.
 fn label(name: &str) -> Arc<str> {
     let mut label = name.replace(|it: char| !it.is_ascii_alphanumeric(), "_");
     if label.chars().next().is_none_or(|it| it.is_ascii_digit()) {
@@ -199,7 +200,7 @@ fn quoted(text: &str) -> Option<&str> {
         .find_map(|quote| between(text, quote, quote).filter(|it| !it.contains(quote)))
 }
 
-/// Of CEL a text, an attribute or a header.
+/// Parses the supported subset of CEL: a string literal, an attribute or a header lookup.
 fn expression(source: &str) -> ParseResult<Format> {
     let source = between(source, "string(", ")").unwrap_or(source).trim();
     if let Some(literal) = quoted(source) {

@@ -1,4 +1,4 @@
-//! TLS of both sides, and secrets.
+//! Parses downstream and upstream TLS contexts and SDS secrets.
 
 use std::sync::Arc;
 
@@ -12,14 +12,14 @@ use crate::pb::envoy::extensions::transport_sockets::raw_buffer::v3::RawBuffer;
 use crate::pb::envoy::extensions::transport_sockets::tls::v3 as proto;
 use crate::{type_url, unpack};
 
-/// A secret, by name.
+/// A named SDS secret.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Secret {
     pub name: Arc<str>,
     pub content: SecretContent,
 }
 
-/// What a secret holds.
+/// The content of an SDS secret.
 #[derive(Clone, Debug, PartialEq)]
 pub enum SecretContent {
     /// A certificate chain and its private key, in PEM.
@@ -27,9 +27,9 @@ pub enum SecretContent {
         chain: SecretSource,
         key: SecretSource,
     },
-    /// A chain for the key that the proxy named in its request for a certificate.
+    /// A certificate chain without a private key, issued for the proxy's CSR.
     IssuedChain(SecretSource),
-    /// Authorities, and how certificates are checked.
+    /// Trusted CAs and certificate validation settings.
     Validation(ValidationContext),
 }
 
@@ -141,7 +141,7 @@ fn validation(message: &proto::CertificateValidationContext) -> ParseResult<Vali
     })
 }
 
-/// What both sides have in common.
+/// Settings shared by downstream and upstream TLS contexts.
 struct Common {
     certificates: Vec<(SecretSource, SecretSource)>,
     validation: Option<ValidationContext>,
@@ -254,7 +254,7 @@ fn validation_of(message: &proto::CommonTlsContext) -> ParseResult<Option<Valida
     }
 }
 
-/// TLS towards clients; none where the socket is plain.
+/// Parses a downstream transport socket. Returns `None` for a plaintext socket.
 pub(super) fn downstream(socket: &core::TransportSocket) -> ParseResult<Option<DownstreamTls>> {
     use core::transport_socket::ConfigType;
     let Some(ConfigType::TypedConfig(any)) = &socket.config_type else {
@@ -285,7 +285,7 @@ pub(super) fn downstream(socket: &core::TransportSocket) -> ParseResult<Option<D
     }))
 }
 
-/// TLS towards endpoints; none where the socket is plain.
+/// Parses an upstream transport socket. Returns `None` for a plaintext socket.
 pub(super) fn upstream(socket: &core::TransportSocket) -> ParseResult<Option<UpstreamTls>> {
     use core::transport_socket::ConfigType;
     let Some(ConfigType::TypedConfig(any)) = &socket.config_type else {

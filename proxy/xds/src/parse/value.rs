@@ -1,4 +1,4 @@
-//! Plain values: durations, numbers, shares, addresses, bytes.
+//! Parses scalar values: durations, numbers, percentages, addresses and data sources.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::pb::envoy::config::core::v3 as core;
 use crate::pb::envoy::r#type::v3 as proto;
 use crate::pb::google::protobuf as google;
 
-/// The longest duration of protobuf (about 10,000 years), which also fits our own.
+/// Maximum of a protobuf `Duration` (about 10,000 years), which also fits the proxy's duration type.
 const MAX_SECONDS: i64 = 315_576_000_000;
 
 pub(super) fn duration(
@@ -43,7 +43,7 @@ pub(super) fn duration_or(
     Ok(duration(field, value)?.unwrap_or(default))
 }
 
-/// A duration that must be longer than nothing.
+/// Parses a duration that must be greater than zero.
 pub(super) fn positive(
     field: &str,
     value: Option<&google::Duration>,
@@ -62,7 +62,7 @@ pub(super) fn flag(value: Option<&google::BoolValue>, default: bool) -> bool {
     value.map_or(default, |value| value.value)
 }
 
-/// A number of percent, from 0 to 100.
+/// Parses a percentage from 0 to 100.
 pub(super) fn percent(field: &str, value: Option<&proto::Percent>) -> ParseResult<Option<f64>> {
     match value.map(|value| value.value) {
         Some(percent) if !(0.0..=100.0).contains(&percent) => Err(invalid_field(
@@ -73,7 +73,7 @@ pub(super) fn percent(field: &str, value: Option<&proto::Percent>) -> ParseResul
     }
 }
 
-/// A whole number of percent, from 0 to 100.
+/// Parses an integer percentage from 0 to 100.
 pub(super) fn whole_percent(
     field: &str,
     value: Option<&google::UInt32Value>,
@@ -108,7 +108,7 @@ pub(super) fn fraction(value: &proto::FractionalPercent) -> ParseResult<Fraction
     })
 }
 
-/// The default of a share that Envoy could override at run time. We have no such overrides.
+/// Returns the default value of a `RuntimeFractionalPercent`. Runtime overrides are not supported.
 pub(super) fn runtime_fraction(value: &core::RuntimeFractionalPercent) -> ParseResult<Fraction> {
     match &value.default_value {
         Some(share) => fraction(share).at("default_value"),
@@ -165,7 +165,7 @@ pub(super) fn ip(address: &str) -> ParseResult<IpAddr> {
         .map_err(|_| reason(format!("{address:?} is not a valid IP address")))
 }
 
-/// The address and port of a socket address, whose host may be a name.
+/// Returns the host and port of a socket address. The host may be a DNS name.
 pub(super) fn host_and_port(address: &core::Address) -> ParseResult<(&str, u16)> {
     use core::address::Address;
     use core::socket_address::PortSpecifier;
@@ -242,7 +242,7 @@ pub(super) fn data_source(source: &core::DataSource) -> ParseResult<SecretSource
     }
 }
 
-/// Bytes that are in the configuration itself.
+/// Returns the bytes of an inline data source. File sources are rejected.
 pub(super) fn inline(source: &core::DataSource) -> ParseResult<Arc<[u8]>> {
     match data_source(source)? {
         SecretSource::Inline(bytes) => Ok(bytes),
@@ -257,7 +257,8 @@ pub(super) fn origin(metadata: Option<&core::Metadata>) -> Option<Origin> {
     metadata::object(metadata).map(Origin::new)
 }
 
-/// Labels below a metadata filter, sorted by key; what is no text is refused.
+/// Returns the labels under a `filter_metadata` key, sorted by name. Values other than strings, numbers and booleans
+/// are rejected.
 pub(super) fn labels(
     metadata: Option<&core::Metadata>,
     filter: &str,

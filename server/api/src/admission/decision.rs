@@ -1,13 +1,13 @@
-//! What outer stages have decided about a write, and for which of its attempts that holds.
+//! Caches the decisions of external admission plugins across the attempts of one write.
 //!
-//! A decision is about what the request does, not about the object: that it sets this field of this object from one to
-//! five. It holds for a later attempt where the request still does the same ([`Decision::is_valid_for`]). Everything else in the
-//! object came from others, whose requests were admitted themselves, so that nothing is stored that nobody looked at. Who
-//! must look at the whole says so ([`DecisionScope::Object`]). A refusal always is about the whole: it ends the request, so that
-//! it must be right for the newest state.
+//! A decision applies to the change that the request makes (for example, setting one field from 1 to 5), not to the
+//! whole object. It stays valid for a later attempt that makes the same change ([`Decision::is_valid_for`]). All other
+//! fields came from requests that passed admission themselves, so nothing is stored unreviewed. A plugin that must see
+//! the whole object uses [`DecisionScope::Object`]. A rejection always applies to the whole object, because it fails
+//! the request and must be correct for the latest state.
 //!
-//! A mutation is kept as what it changed and is made again on the newest object, where that still has at those places
-//! what the stage saw there.
+//! A mutation is stored as a diff. It is reapplied to the latest object if the affected fields still have the values
+//! that the plugin saw.
 
 use std::sync::Arc;
 
@@ -19,10 +19,10 @@ use super::diff::Diff;
 use super::review::{Feedback, Review, Write};
 use super::{DecisionScope, ExternalPlugin};
 
-/// Why an attempt ended before there was anything to commit.
+/// The reason why a write attempt stopped before the commit.
 pub(crate) enum Halt {
     Rejected(Status),
-    /// An outer stage has not decided yet.
+    /// An external plugin must be called first.
     Undecided(Box<PendingCall>),
 }
 
@@ -32,19 +32,19 @@ impl From<Status> for Halt {
     }
 }
 
-/// What an outer stage is to be asked.
+/// A pending call to an external plugin.
 pub(crate) struct PendingCall {
     plugin: Arc<dyn ExternalPlugin>,
     mutates: bool,
     input: PluginInput,
-    /// It has decided about this write before, and that does not hold any longer.
+    /// True if the plugin already decided on this write and that decision is stale.
     pub is_repeat: bool,
 }
 
-/// What a stage sees of an attempt.
+/// The old and new object of an attempt, as passed to a plugin.
 struct PluginInput {
     old: Option<Value>,
-    /// Null for a deletion.
+    /// The new object. Null for a delete.
     new: Value,
 }
 
@@ -52,7 +52,7 @@ impl PluginInput {
     fn of(review: &Review<'_>, mutates: bool) -> PluginInput {
         let mut new = review.object.clone();
         if mutates && review.write.name_generated {
-            // As in Kubernetes, so that a decision does not rest on a name that may turn out to be taken.
+            // As in Kubernetes, hide a generated name so that the decision does not depend on a name that may be taken.
             meta::metadata_mut(&mut new).remove("name");
         }
         PluginInput {
@@ -61,8 +61,8 @@ impl PluginInput {
         }
     }
 
-    /// What the request does: the places that it changes, each with its value before and after. Those who create begin
-    /// with nothing; a deletion does the same to whatever the object holds.
+    /// Returns the fields that the request changes, with their old and new values. A create is compared with an empty
+    /// object. The diff of a delete is empty, because its effect does not depend on the object's content.
     fn change(&self) -> Diff {
         match &self.old {
             _ if self.new.is_null() => Diff::default(),
@@ -71,7 +71,7 @@ impl PluginInput {
         }
     }
 
-    /// What there is to look at as a whole.
+    /// Returns the new object, or the old one for a delete.
     fn full_object(&self) -> &Value {
         match &self.old {
             Some(old) if self.new.is_null() => old,
@@ -79,7 +79,7 @@ impl PluginInput {
         }
     }
 
-    /// Which object it is about; empty for one that is not there yet.
+    /// Returns the UID of the existing object, or an empty string for a create.
     fn uid(&self) -> &str {
         self.old.as_ref().map_or("", meta::uid)
     }
@@ -89,7 +89,7 @@ struct Decision {
     plugin: Arc<dyn ExternalPlugin>,
     mutates: bool,
     input: PluginInput,
-    /// What the stage has changed, or why it refuses.
+    /// The plugin's mutation, or its rejection.
     verdict: Result<Diff, Status>,
     remarks: Feedback,
 }
@@ -99,12 +99,12 @@ impl Decision {
         Arc::ptr_eq(&self.plugin, plugin) && self.mutates == mutates
     }
 
-    /// Whether it was made for what this attempt does.
+    /// Returns true if the decision can be reused for the given attempt.
     fn is_valid_for(&self, current: &PluginInput) -> bool {
         let same_object =
             || Diff::between(self.input.full_object(), current.full_object()).is_empty();
         let same = match &self.verdict {
-            // The state that it rests on may have been left behind already when it was asked.
+            // The rejection may have been based on state that was already stale when the plugin was called.
             Err(_) => same_object(),
             Ok(_) if self.plugin.decision_scope() == DecisionScope::Object => same_object(),
             Ok(mutation) => {
@@ -115,7 +115,7 @@ impl Decision {
     }
 }
 
-/// The decisions about one write: at most one of each stage.
+/// The cached decisions for one write, at most one per plugin.
 #[derive(Default)]
 pub(crate) struct Decisions(Vec<Decision>);
 
@@ -125,8 +125,8 @@ impl Decisions {
         all.find(|decision| decision.is_from(plugin, mutates))
     }
 
-    /// Treats an attempt as the stage has decided, and says whether that changed the object. Where there is no decision
-    /// that holds, the attempt ends with the question.
+    /// Applies the plugin's cached decision to an attempt and returns true if that changed the object. Returns
+    /// `Halt::Undecided` if there is no valid decision.
     pub(super) fn apply_cached(
         &self,
         plugin: &Arc<dyn ExternalPlugin>,
@@ -145,7 +145,7 @@ impl Decisions {
         };
         review.feedback.extend(decision.remarks.clone());
         let mutation = decision.verdict.as_ref().map_err(|status| {
-            // Who is refused is warned, too.
+            // Rejections also carry the warnings.
             let warnings = review.feedback.clone().into_warnings(review.write.target);
             Status {
                 warnings,
@@ -156,7 +156,7 @@ impl Decisions {
         Ok(!mutation.is_empty())
     }
 
-    /// Asks a stage and keeps what it says.
+    /// Calls the plugin and caches its decision.
     pub async fn call_plugin(&mut self, write: &Write<'_>, call: PendingCall) {
         let PendingCall {
             plugin,
@@ -185,7 +185,7 @@ impl Decisions {
     }
 }
 
-/// What a stage has changed. Where the object is kept is not for it to say.
+/// Returns the diff that a plugin made. Fails if the plugin changed the name or namespace.
 fn mutation(input: &Value, new: &Value) -> Result<Diff, Status> {
     if meta::name(input) != meta::name(new) || meta::namespace(input) != meta::namespace(new) {
         return Err(Status::internal(

@@ -1,12 +1,12 @@
-//! What is different between two objects, place by place.
+//! Field-level diffs between two objects, used to cache admission decisions.
 //!
-//! Maps are looked into, an absent one being as an empty one; everything else is one value, lists too: what belongs
-//! together in a list only its kind knows. What the server counts and stamps on every write is no difference.
+//! Maps are compared recursively, and an absent map equals an empty one. All other values are atomic, including lists,
+//! whose merge keys depend on the kind. Metadata that the server sets on every write is ignored.
 
 use serde_json::{Map, Value};
 use trireme_model::meta::map_mut;
 
-/// In `metadata`: written anew by each attempt.
+/// Fields of `metadata` that the server rewrites on every attempt.
 const SERVER_SET_FIELDS: [&str; 4] = [
     "creationTimestamp",
     "generation",
@@ -20,7 +20,7 @@ pub(super) struct Diff(Vec<FieldChange>);
 #[derive(Clone, Debug, PartialEq)]
 struct FieldChange {
     path: Vec<String>,
-    /// `None` where there is nothing.
+    /// The old value. `None` if the field was absent.
     from: Option<Value>,
     to: Option<Value>,
 }
@@ -29,7 +29,7 @@ impl Diff {
     pub fn between(old: &Value, new: &Value) -> Diff {
         let mut changes = Vec::new();
         compare(&mut Vec::new(), Some(old), Some(new), &mut changes);
-        // Maps have no order of their own.
+        // Map order is not significant, so sort to make diffs comparable.
         changes.sort_by(|one, other| one.path.cmp(&other.path));
         Diff(changes)
     }
@@ -38,14 +38,14 @@ impl Diff {
         self.0.is_empty()
     }
 
-    /// Whether the object has at every place what was there before.
+    /// Returns true if every changed field of `object` still has the diff's old value.
     pub fn applies_to(&self, object: &Value) -> bool {
         self.0.iter().all(|change| {
             let mut found = Some(object);
             for field in &change.path {
                 found = match found {
                     Some(Value::Object(map)) => map.get(field),
-                    // Another value stands where a map would have to be.
+                    // A parent of the field is not a map.
                     Some(_) => return false,
                     None => None,
                 };
@@ -54,7 +54,7 @@ impl Diff {
         })
     }
 
-    /// Makes the object different in the same way.
+    /// Applies the diff to `object`.
     pub fn apply(&self, object: &mut Value) {
         for change in &self.0 {
             let Some((last, parents)) = change.path.split_last() else {
@@ -106,7 +106,7 @@ fn compare(
     }
 }
 
-/// Whether two objects are the same but for their version and the times in their managed fields.
+/// Returns true if two objects are equal, ignoring `resourceVersion` and the timestamps in `managedFields`.
 pub(super) fn equal_ignoring_version(one: &Value, other: &Value) -> bool {
     let (Some(one), Some(other)) = (one.as_object(), other.as_object()) else {
         return one == other;
@@ -153,7 +153,7 @@ mod tests {
         changed["a"]["x"] = 2.into();
         assert_eq!(one, Diff::between(&with_other_fields, &changed));
         assert!(one.applies_to(&with_other_fields));
-        // From another value it is another one.
+        // The same new value with a different old value is a different diff.
         let from_three = Diff::between(&json!({"a": {"x": 3}}), &json!({"a": {"x": 2}}));
         assert_ne!(one, from_three);
         assert!(!from_three.applies_to(&with_other_fields));

@@ -1,9 +1,11 @@
-//! Webhooks and policies that users have registered (admissionregistration.k8s.io), as the last of the stages.
+//! Dynamic admission control: admission webhooks and policies (admissionregistration.k8s.io), which run after the
+//! built-in plugins.
 //!
-//! Each server follows them on its own replica ([`configuration`]). A write is shown to those whose rules mean it, in the version
-//! that they name ([`admission_request`]): first [`MutatingAdmission`] lets policies and webhooks change it, one after the other, then [`ValidatingAdmission`]
-//! asks all others whether it may be. What is registered is never itself shown to anybody: who got it wrong could not put it
-//! right. What passes where nobody answers is in [`exemptions`].
+//! Each server watches their configuration on its local replica ([`configuration`]). A write is sent to those whose
+//! rules match, converted to the API version that they request ([`admission_request`]). [`MutatingAdmission`] runs the
+//! mutating policies and webhooks sequentially, then [`ValidatingAdmission`] runs the validating ones. Writes to
+//! admissionregistration.k8s.io itself are exempt, so that a broken configuration can always be repaired.
+//! [`exemptions`] lists the requests that bypass an unresponsive webhook.
 
 mod admission_request;
 mod cel_authorizer;
@@ -33,20 +35,20 @@ fn is_exempt(review: &Review<'_>) -> bool {
     review.kind().group() == MUTATING_WEBHOOK_CONFIGURATION.group()
 }
 
-/// Policies that change objects, and then webhooks that may.
+/// Runs the mutating admission policies, then the mutating webhooks.
 pub(super) struct MutatingAdmission;
 
-/// One of those, by its place among its sort.
+/// A mutating policy or webhook, by its index in the configuration.
 #[derive(Clone, Copy)]
 enum Step {
     Policy(usize),
     Webhook(usize),
 }
 
-/// A step that wants to be asked again where others have changed the object after it.
+/// A step that must be reinvoked if a later step changes the object (`reinvocationPolicy: IfNeeded`).
 struct Reinvocation {
     step: Step,
-    /// The object as it was when the step had been asked.
+    /// The object as it was after the step ran.
     object_after: Value,
 }
 
@@ -92,7 +94,7 @@ impl ExternalPlugin for MutatingAdmission {
         if invoked.is_empty() {
             return Ok(());
         }
-        // Once more, and no more than that: two who undo each other's changes would never end.
+        // Reinvoke at most once: two steps that undo each other's changes would otherwise loop forever.
         review.rerun_builtin();
         for Reinvocation { step, object_after } in invoked {
             if !Diff::between(&object_after, review.object()).is_empty() {
@@ -107,7 +109,7 @@ impl ExternalPlugin for MutatingAdmission {
     }
 }
 
-/// Has one of them change the object. Answers whether it is to be asked again if others change it, too.
+/// Runs one mutating policy or webhook. Returns true if it must be reinvoked when another step changes the object.
 async fn run_step(
     review: &mut Review<'_>,
     table: &Table,
@@ -137,7 +139,7 @@ async fn run_step(
     }
 }
 
-/// Policies that refuse what does not fulfil them, and then webhooks, which are asked all at once.
+/// Runs the validating admission policies, then all validating webhooks concurrently.
 pub(super) struct ValidatingAdmission;
 
 #[async_trait]
@@ -166,7 +168,7 @@ impl ExternalPlugin for ValidatingAdmission {
             || webhooks.any(|it| matches_rules(it, review, &kinds))
     }
 
-    /// They have to see what is stored.
+    /// Validation must see the exact object that is stored.
     fn decision_scope(&self) -> DecisionScope {
         DecisionScope::Object
     }
@@ -185,7 +187,7 @@ impl ExternalPlugin for ValidatingAdmission {
         let webhooks = table.validating_webhooks.iter();
         let responses =
             join_all(webhooks.map(|it| it.invoke(shared, &kinds, namespace, false))).await;
-        // The first refusal counts, and what anybody warns of.
+        // Return the first rejection, but collect the warnings from all webhooks.
         let mut verdict = Ok(());
         for response in responses {
             verdict = verdict.and(match response {

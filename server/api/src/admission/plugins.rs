@@ -28,11 +28,12 @@ mod validation;
 
 use super::{BuiltinPlugin, dynamic};
 
-/// These may change the object. Nothing behind them runs for a request that changes nothing.
+/// The mutating plugins. No plugin after them runs for a no-op request.
 pub(super) const MUTATING: &[&dyn BuiltinPlugin] = &[
     &namespace_lifecycle::NamespaceLifecycle,
     &crd::CrdLifecycle,
-    // A webhook in Istio, and so behind all others; here first, so that the proxy gets what every container gets.
+    // In Istio, injection is a webhook and runs after the built-in plugins. Here it runs early so that the proxy gets
+    // the same defaults as other containers.
     &sidecar_injection::SidecarInjection,
     &ambient::Ambient,
     &limit_ranger::Defaults,
@@ -51,10 +52,11 @@ pub(super) const MUTATING: &[&dyn BuiltinPlugin] = &[
     &service_warnings::Warnings,
     &resource_quota::Recount,
     &dynamic::TypeChecking,
-    // What users have registered follows, and then the server's other outer stages.
+    // Dynamic admission runs next, followed by the server's other external plugins.
 ];
 
-/// These see the object as it will be stored, but for the addresses that the first of them gives to Services.
+/// The validating plugins. They see the object as it will be stored, except that the first one allocates Service IPs
+/// and node ports.
 pub(super) const VALIDATING: &[&dyn BuiltinPlugin] = &[
     &service::ServiceAllocator,
     &validation::Validation,
@@ -70,14 +72,14 @@ pub(super) const VALIDATING: &[&dyn BuiltinPlugin] = &[
     &host_ownership::Settings,
     &ingress_class_history::FormerIngressClasses,
     &resource_quota::ResourceQuota,
-    // What users have registered follows, and then the server's other outer stages.
+    // Dynamic admission runs next, followed by the server's other external plugins.
 ];
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// kube-apiserver's order (`AllOrderedPlugins`) of those that it has, too.
+    /// The plugins shared with kube-apiserver, in the order of its `AllOrderedPlugins`.
     const KUBERNETES: [&str; 10] = [
         "NamespaceLifecycle",
         "LimitRanger",

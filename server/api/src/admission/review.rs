@@ -1,4 +1,4 @@
-//! One attempt of a write on its way through the stages.
+//! The admission review: the state of one write attempt as it passes through the admission chain.
 
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
@@ -18,14 +18,14 @@ use crate::request::identity::Identity;
 use crate::request::params::WriteOptions;
 use crate::request::route::Target;
 
-/// What a request does.
+/// The admission operation of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Operation {
-    /// Also acts on an object by a subresource, such as a binding.
+    /// Creates an object, or performs an action through a subresource such as `binding`.
     Create,
     Update,
     Delete,
-    /// Reaches into an object, such as a container of a pod. Nothing is written.
+    /// Opens a connection to an object, such as a pod's container. Nothing is written.
     Connect,
 }
 
@@ -44,18 +44,18 @@ impl Options<'_> {
     }
 }
 
-/// What stays of a write over all its attempts.
+/// The attributes of a write that stay constant across its attempts.
 pub(crate) struct Write<'a> {
     pub context: &'a AdmissionContext,
     pub identity: &'a Identity,
     pub target: &'a Target,
-    /// Whose rules the object follows, in whose form it is changed.
+    /// The kind and API version in which the object is validated and mutated.
     pub kind: Kind,
     pub operation: Operation,
     pub options: Options<'a>,
-    /// Of an object that is created.
+    /// The UID of the object being created.
     pub uid: &'a str,
-    /// The server drew the name of the object that is created.
+    /// True if the server generated the name from `generateName`.
     pub name_generated: bool,
 }
 
@@ -84,12 +84,12 @@ impl<'a> Write<'a> {
     }
 }
 
-/// What stages have to say beside yes and no.
+/// Warnings and audit annotations produced by admission plugins.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Feedback {
-    /// For the client.
+    /// Warnings for the client.
     pub warnings: Vec<String>,
-    /// For the audit, each with its name.
+    /// Audit annotations, as key and value.
     pub audit_annotations: Vec<(String, String)>,
 }
 
@@ -108,12 +108,12 @@ impl Feedback {
         self.audit_annotations.extend(other.audit_annotations);
     }
 
-    /// What the client is told, once. The notes go to the audit.
+    /// Records the audit annotations and returns the deduplicated warnings.
     pub fn into_warnings(self, target: &Target) -> Vec<String> {
         for (name, annotation) in self.audit_annotations {
             audit::add_annotation(target, &name, &annotation);
         }
-        // An attempt that was made twice warned twice.
+        // A plugin that ran twice emits its warnings twice.
         let mut seen = std::collections::BTreeSet::new();
         let mut warnings = self.warnings;
         warnings.retain(|warning| seen.insert(warning.clone()));
@@ -121,19 +121,19 @@ impl Feedback {
     }
 }
 
-/// What a stage is asked about, and writes its answer into.
+/// The request that an admission plugin inspects, and to which it adds mutations and warnings.
 pub struct Review<'a> {
     pub(super) write: &'a Write<'a>,
     pub(super) old: Option<&'a Value>,
     pub(super) object: Value,
     pub(super) feedback: Feedback,
-    /// What else the commit rests on and changes, in the same transaction.
+    /// Additional preconditions and writes, committed in the same transaction as the object.
     pub(super) txn: Txn,
     now: jiff::Timestamp,
 }
 
 impl<'a> Review<'a> {
-    /// `old` is what is stored, `object` what is to be stored; null for a deletion.
+    /// Creates a review. `old` is the stored object and `object` the desired one, or null for a delete.
     pub(crate) fn new(write: &'a Write<'a>, old: Option<&'a Value>, object: Value) -> Review<'a> {
         Review {
             write,
@@ -149,23 +149,23 @@ impl<'a> Review<'a> {
         self.write.operation
     }
 
-    /// The kind in whose form the objects are: the one that is stored, also where the request names another version. Defined
-    /// kinds are in the request's.
+    /// Returns the kind of the objects. Built-in kinds use the storage version regardless of the request. Custom
+    /// resources use the requested version.
     pub fn kind(&self) -> &Kind {
         &self.write.kind
     }
 
-    /// Such as `status`; empty for the object as a whole.
+    /// Returns the subresource, such as `status`, or an empty string for the main resource.
     pub fn subresource(&self) -> &str {
         self.write.target.subresource_name()
     }
 
-    /// Empty for objects of the cluster.
+    /// Returns the namespace, or an empty string for cluster-scoped objects.
     pub fn namespace(&self) -> &str {
         self.write.target.namespace()
     }
 
-    /// Empty for a mutating stage where the server is to draw the name.
+    /// Returns the object name. For a mutating plugin, it is empty if the server generates the name.
     pub fn name(&self) -> &str {
         match self.operation() {
             Operation::Create if self.subresource().is_empty() => meta::name(&self.object),
@@ -181,7 +181,8 @@ impl<'a> Review<'a> {
         self.write.dry_run()
     }
 
-    /// The request's options in Kubernetes' form: `CreateOptions`, `UpdateOptions` or `DeleteOptions`. Who connects has none.
+    /// Returns the request options as `CreateOptions`, `UpdateOptions` or `DeleteOptions`, or null for a connect
+    /// request.
     pub fn options(&self) -> Value {
         if self.operation() == Operation::Connect {
             return Value::Null;
@@ -200,27 +201,28 @@ impl<'a> Review<'a> {
         options
     }
 
-    /// What is stored; nothing for what is created.
+    /// Returns the stored object, or `None` for a create.
     pub fn old(&self) -> Option<&Value> {
         self.old
     }
 
-    /// What is to be stored, or the body of an act; null for a deletion.
+    /// Returns the object to be stored, or the body of an action subresource. Null for a delete.
     pub fn object(&self) -> &Value {
         &self.object
     }
 
-    /// For mutating stages. Name, namespace, uid and what else the server keeps of an object are not theirs to change.
+    /// Returns the object for mutation. Plugins must not change its name, namespace, UID or other server-managed
+    /// fields.
     pub fn object_mut(&mut self) -> &mut Value {
         &mut self.object
     }
 
-    /// Tells the client.
+    /// Adds a warning to the response.
     pub fn warn(&mut self, warning: impl Into<String>) {
         self.feedback.warnings.push(warning.into());
     }
 
-    /// Tells the audit.
+    /// Adds an audit annotation.
     pub fn add_audit_annotation(&mut self, name: impl Into<String>, annotation: impl Into<String>) {
         self.feedback
             .audit_annotations
@@ -231,22 +233,22 @@ impl<'a> Review<'a> {
         self.write.context
     }
 
-    /// An object itself is created, not a part of one or an act.
+    /// Returns true if the request creates an object through the main resource.
     pub(super) fn creates(&self) -> bool {
         self.operation() == Operation::Create && self.subresource().is_empty()
     }
 
-    /// An object is created or updated as a whole.
+    /// Returns true if the request creates or updates the main resource.
     pub(super) fn writes_main_resource(&self) -> bool {
         self.operation() != Operation::Delete && self.subresource().is_empty()
     }
 
-    /// A pod that exists is to get more or less.
+    /// Returns true if the request is an in-place pod resize.
     pub(super) fn resizes(&self) -> bool {
         self.operation() == Operation::Update && self.subresource() == "resize"
     }
 
-    /// The commit needs this key to be as it was at `revision`; 0 for absent.
+    /// Makes the commit conditional on `key` still having `revision`. 0 means that the key must not exist.
     pub(super) fn require_revision(&mut self, key: String, revision: Revision) {
         self.txn.compare.push(Compare::ModRevision {
             key: key.into(),
@@ -254,7 +256,7 @@ impl<'a> Review<'a> {
         });
     }
 
-    /// The object gets this key, which nobody may hold.
+    /// Reserves `key` for the object. The commit fails if the key exists.
     pub(super) fn reserve_key(&mut self, key: String) {
         let owner = self.write.target.key();
         self.require_revision(key.clone(), 0);
@@ -264,9 +266,10 @@ impl<'a> Review<'a> {
         });
     }
 
-    /// Takes the wanted object through all stages. False where it is what is stored already; nothing is checked then,
-    /// since rules may have been tightened since. `track` accounts the changed fields to their manager: what stages add
-    /// is nobody's, so that whoever applies may change it.
+    /// Runs the object through the admission chain. Returns false for a no-op update, which is not validated because
+    /// the rules may have been tightened since the object was stored. If `track` is set, records the changed fields in
+    /// `managedFields` first. Fields added by plugins stay unowned, so that server-side apply can change them without a
+    /// conflict.
     pub(crate) fn admit(&mut self, decisions: &Decisions, track: bool) -> Result<bool, Halt> {
         self.prepare()?;
         if track && let Options::Write(options) = self.write.options {
@@ -290,10 +293,11 @@ impl<'a> Review<'a> {
         Ok(true)
     }
 
-    /// Defaults, and what the server itself writes. Twice is as once.
+    /// Applies defaults and the fields that the server sets. Idempotent.
     fn prepare(&mut self) -> Result<(), Status> {
         let (kind, new) = (&self.write.kind, &mut self.object);
-        // The cluster's own parts find again exactly what they wrote: a ReplicaSet's template is held against its Deployment's.
+        // System components must read back exactly what they wrote. For example, a ReplicaSet's template is compared
+        // with its Deployment's.
         if !self.write.identity.is_system_component()
             && (self.old.is_some() || self.write.target.subresource_name().is_empty())
         {
@@ -304,7 +308,7 @@ impl<'a> Review<'a> {
                 defaults::apply(kind, new);
                 strategy::prepare_create(kind, new, self.write.uid, self.now);
             }
-            // The body of an act.
+            // The body of an action subresource needs no preparation.
             (None, _) => {}
             (Some(old), "") => {
                 defaults::apply(kind, new);
@@ -330,7 +334,7 @@ impl<'a> Review<'a> {
         Ok(())
     }
 
-    /// The mutating stages.
+    /// Runs the mutating plugins.
     pub(crate) fn mutate(&mut self, decisions: &Decisions) -> Result<(), Halt> {
         let chain = &self.context().chain;
         let mut rewritten = false;
@@ -345,7 +349,7 @@ impl<'a> Review<'a> {
                 plugin => self.run_builtin(plugin)?,
             }
         }
-        // What an outer stage has added gets what our own add to everything, as in Kubernetes.
+        // As in Kubernetes, rerun the built-in plugins so that they also apply to what an external plugin added.
         if rewritten {
             chain
                 .mutating
@@ -355,8 +359,8 @@ impl<'a> Review<'a> {
         Ok(())
     }
 
-    /// Brings the object in order between two who change it from outside, as far as that can be done now: whoever comes after
-    /// them looks at it again.
+    /// Reruns defaulting and the built-in mutating plugins before webhook reinvocation. Errors are ignored because the
+    /// chain runs again afterwards.
     pub(super) fn rerun_builtin(&mut self) {
         let chain = &self.context().chain;
         if self.object.is_null() || self.prepare().is_err() {
@@ -369,7 +373,7 @@ impl<'a> Review<'a> {
         }
     }
 
-    /// The validating stages.
+    /// Runs the validating plugins.
     pub(crate) fn validate(&mut self, decisions: &Decisions) -> Result<(), Halt> {
         for plugin in &self.context().chain.validating {
             match plugin {
@@ -382,7 +386,7 @@ impl<'a> Review<'a> {
         Ok(())
     }
 
-    /// Asks a stage if it is one of this server's own.
+    /// Runs the plugin if it is built in and handles this request.
     fn run_builtin(&mut self, plugin: &Plugin) -> Result<(), Status> {
         match plugin {
             Plugin::Builtin(plugin) if plugin.handles(self) => {
@@ -398,16 +402,15 @@ impl<'a> Review<'a> {
         }
     }
 
-    /// The object, what is committed with it, and what there is to say.
+    /// Returns the object, the additional transaction operations, and the warnings and audit annotations.
     pub(crate) fn into_parts(self) -> (Value, Txn, Feedback) {
         (self.object, self.txn, self.feedback)
     }
 }
 
-/// Chance that always falls the same for one object, so that what is drawn on a later attempt makes no other object of
-/// it.
+/// Returns an RNG seeded from the object's UID, so that every attempt of a write generates the same values.
 pub(super) fn seeded_rng(object: &Value) -> SmallRng {
-    // FNV-1a: a uid's digits become a number of which every bit depends on all of them.
+    // FNV-1a, so that every bit of the seed depends on the whole UID.
     let seed = meta::uid(object)
         .bytes()
         .fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {

@@ -1,4 +1,4 @@
-//! What aggregated servers say of themselves, asked when somebody wants to know and kept for a while.
+//! Discovery and OpenAPI documents of extension API servers, fetched on demand and cached.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -12,19 +12,20 @@ use trireme_model::aggregation::documents::{RemoteGroupVersion, extract_openapi}
 
 use super::{Aggregation, Remote, fetch};
 
-/// An answer is given again for so long, silence too: who looks at all there is waits for a server at most once in this time.
+/// How long a result is cached, including a failure. Discovery waits for an unresponsive server at most once in this
+/// period.
 const CACHE_TTL: Duration = Duration::from_secs(10);
 
-/// By APIService and path: as many as there are servers, three times at most.
+/// Cached documents, keyed by APIService name and document. At most three entries per server.
 #[derive(Default)]
 pub(super) struct DiscoveryCache(Mutex<BTreeMap<(String, &'static str), Entry>>);
 
 #[derive(Clone)]
 struct Entry {
     fetched_at: Instant,
-    /// The last that the server said.
+    /// The last document that was fetched successfully.
     document: Option<Arc<Value>>,
-    /// It said so when it was last asked.
+    /// True if the most recent fetch succeeded.
     is_current: bool,
 }
 
@@ -74,7 +75,7 @@ async fn cached_document(aggregator: &Aggregation, remote: &Remote, what: &'stat
     entry
 }
 
-/// The resources of all of them.
+/// Returns the resource lists of all extension API servers.
 pub(crate) async fn parts(aggregator: &Aggregation) -> Vec<RemoteGroupVersion> {
     let remotes = aggregator.remotes();
     let cached = join_all(
@@ -92,14 +93,14 @@ pub(crate) async fn parts(aggregator: &Aggregation) -> Vec<RemoteGroupVersion> {
     remotes.iter().zip(cached).map(part).collect()
 }
 
-/// Where they are.
+/// Returns the discovery paths of all aggregated groups and versions.
 pub(crate) fn paths(aggregator: &Aggregation) -> Vec<String> {
     let remotes = aggregator.remotes();
     let pages = |remote: &Arc<Remote>| [format!("/apis/{}", remote.group), remote.root()];
     remotes.iter().flat_map(pages).collect()
 }
 
-/// Adds to the index of `/openapi/v3` where the documents of the others are: here, too, by way of this server.
+/// Adds the aggregated group versions to the `/openapi/v3` index. Their documents are proxied through this server.
 pub(crate) async fn add_v3(aggregator: &Aggregation, index: &mut Value) {
     let remotes = aggregator.remotes();
     let cached = join_all(
@@ -119,7 +120,7 @@ pub(crate) async fn add_v3(aggregator: &Aggregation, index: &mut Value) {
     }
 }
 
-/// What the others' OpenAPI v2 documents say of their groups.
+/// Returns the part of each extension API server's OpenAPI v2 document that describes its group version.
 pub(crate) async fn openapi_v2_parts(aggregator: &Aggregation) -> Vec<Value> {
     let remotes = aggregator.remotes();
     let cached = join_all(

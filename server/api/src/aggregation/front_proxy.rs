@@ -1,7 +1,8 @@
-//! By what aggregated servers know this cluster's own: an authority that signs nothing else, in a Secret that all servers
-//! share, and a ConfigMap that tells its certificate with the names of the headers, where Kubernetes has it.
+//! Front-proxy (request header) authentication to extension API servers. A dedicated CA, stored in a Secret that all
+//! servers share, signs the aggregator's client certificate. As in Kubernetes, the `extension-apiserver-authentication`
+//! ConfigMap publishes the CA certificate and the header names.
 //!
-//! Who takes the Secret away gets another authority; aggregated servers follow the ConfigMap.
+//! Deleting the Secret rotates the CA. Extension API servers pick up the change from the ConfigMap.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -17,17 +18,17 @@ use crate::storage::store::{Store, Stored};
 
 pub(crate) const NAMESPACE: &str = "kube-system";
 pub(crate) const CA_SECRET: &str = "front-proxy-ca";
-/// The one name that aggregated servers let speak for others.
+/// The only client certificate name that extension API servers accept as a front proxy.
 pub(crate) const CLIENT_NAME: &str = "front-proxy-client";
-/// Certificates live a year.
+/// How often the client certificate is reissued. It is valid for a year.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// What this server shows to aggregated ones; made when it is first needed.
+/// The front-proxy client certificate, issued on first use.
 #[derive(Default)]
 pub(super) struct Certificate(Mutex<Option<Issued>>);
 
 struct Issued {
-    /// Of the authority.
+    /// The revision of the CA Secret.
     revision: Revision,
     issued_at: Instant,
     live: Arc<ReloadableCertificate>,

@@ -1,5 +1,5 @@
-//! What aggregated servers keep in a namespace goes with it. No controller follows their kinds, so it is deleted when the
-//! namespace is about to be let go.
+//! Deletes the objects that extension API servers store in a terminating namespace. No controller watches their kinds,
+//! so this runs when the namespace is finalized.
 
 use http::Method;
 use percent_encoding::utf8_percent_encode;
@@ -9,11 +9,12 @@ use trireme_model::{Value, meta};
 
 use super::{Aggregation, PATH_ESCAPES, Remote, call, fetch};
 
-/// Objects of one kind that one attempt deletes singly; the controller comes again for the rest.
+/// Maximum number of objects of one kind deleted individually per attempt. The namespace controller retries for the
+/// rest.
 const PAGE_SIZE: usize = 100;
 
-/// Fails as long as something is left. Servers that are not there hold no namespace up, and neither does one whose own Service
-/// has gone with it.
+/// Deletes the namespace's aggregated objects, and fails while any remain. Unavailable servers, and servers whose
+/// Service is in this namespace, are skipped so that they cannot block finalization.
 pub(crate) async fn delete(aggregator: &Aggregation, namespace: &str) -> Result<(), Status> {
     let stored = aggregator.store.read_value(&NAMESPACE.key("", namespace))?;
     if stored.is_none_or(|it| meta::deletion_timestamp(&it).is_none()) {

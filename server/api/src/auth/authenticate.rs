@@ -1,5 +1,4 @@
-//! From a connection and a request to an identity: client certificates, tokens of service accounts, bootstrap tokens, and
-//! tokens that others sign.
+//! Request authentication: client certificates, service account tokens, bootstrap tokens and OIDC tokens.
 
 use std::sync::Arc;
 
@@ -51,7 +50,8 @@ pub(crate) enum CertificateError {
     NoCommonName,
 }
 
-/// User and groups in a certificate that TLS has verified: common name and organizations.
+/// Returns the identity in a verified client certificate: the common name is the user and the organizations are the
+/// groups.
 pub(crate) fn from_certificate(der: &[u8]) -> Result<Identity, CertificateError> {
     let (_, certificate) = X509Certificate::from_der(der)
         .map_err(|error| CertificateError::Parse(error.to_string()))?;
@@ -67,15 +67,15 @@ pub(crate) fn from_certificate(der: &[u8]) -> Result<Identity, CertificateError>
     Ok(Identity::new(user, groups))
 }
 
-/// Services of Envoy's that proxies call with tokens made for the mesh, which are good for nothing else.
+/// Path prefix of the Envoy gRPC services. Tokens with the mesh audience are valid only for these.
 const MESH_SERVICES: &str = "/envoy.service.";
 
 fn mesh_audiences(authenticator: &Authenticator) -> [&str; 2] {
     [authenticator.token_key.issuer(), TOKEN_AUDIENCE]
 }
 
-/// Who asks for `path`: the certificate's identity, else the bearer token's, else anonymous; then whom he
-/// impersonates.
+/// Authenticates a request by client certificate, then by bearer token, and otherwise as anonymous. Then applies any
+/// impersonation headers.
 pub(crate) async fn authenticate_request(
     authenticator: &Authenticator,
     certificate: Option<Identity>,
@@ -99,7 +99,7 @@ pub(crate) async fn authenticate_request(
     impersonate(&authenticator.authorizer, identity, headers)
 }
 
-/// None where a request has no `Authorization`.
+/// Returns the bearer token, or `None` if the request has no `Authorization` header.
 fn bearer_token(headers: &HeaderMap) -> Result<Option<&str>, Status> {
     let Some(value) = headers.get(header::AUTHORIZATION) else {
         return Ok(None);
@@ -110,7 +110,7 @@ fn bearer_token(headers: &HeaderMap) -> Result<Option<&str>, Status> {
     Ok(Some(token.trim()))
 }
 
-/// The token of a service account by which a proxy has opened a stream; in the extensions of its call.
+/// The service account token with which a proxy opened a stream. Stored in the request extensions.
 #[derive(Clone)]
 pub struct MeshToken {
     authenticator: Arc<Authenticator>,
@@ -118,7 +118,7 @@ pub struct MeshToken {
 }
 
 impl MeshToken {
-    /// Of a request without a certificate that was found to be `identity`'s.
+    /// Extracts the token from a request that authenticated as `identity` without a client certificate.
     pub(crate) fn of<B>(
         authenticator: &Arc<Authenticator>,
         identity: &Identity,
@@ -134,7 +134,7 @@ impl MeshToken {
         })
     }
 
-    /// Whether it has not ended, and its account and its pod are still there.
+    /// Returns true if the token has not expired, and its service account and pod still exist.
     #[must_use]
     pub fn is_valid(&self) -> bool {
         let Self {
@@ -149,7 +149,7 @@ impl MeshToken {
     }
 }
 
-/// Whose bearer token it is, if it is good for one of these audiences.
+/// Authenticates a bearer token. A service account token must be valid for one of `audiences`.
 async fn authenticate_token(
     authenticator: &Authenticator,
     token: &str,
@@ -164,7 +164,7 @@ async fn authenticate_token(
     if let Some(identity) = claims.identity(&authenticator.store) {
         return Ok(Some(identity));
     }
-    // This server may be behind the one where the account or pod was made.
+    // This server may lag behind the one on which the service account or pod was created.
     authenticator
         .store
         .ensure_fresh(Freshness::Linearizable)
@@ -172,7 +172,7 @@ async fn authenticate_token(
     Ok(claims.identity(&authenticator.store))
 }
 
-/// Whose token it is, if no service account's: a bootstrap token, or one that an issuer elsewhere has signed.
+/// Authenticates a bootstrap token or an OIDC token.
 pub(crate) async fn authenticate_bootstrap_or_oidc(
     authenticator: &Authenticator,
     token: &str,
@@ -186,7 +186,7 @@ pub(crate) async fn authenticate_bootstrap_or_oidc(
     if let Some(identity) = bootstrap_identity(authenticator, id, secret)? {
         return Ok(Some(identity));
     }
-    // It may have been made on another server a moment ago.
+    // The token may just have been created through another server.
     authenticator
         .store
         .ensure_fresh(Freshness::Linearizable)

@@ -1,4 +1,5 @@
-//! May this identity do that? Masters pass; node agents by the node authorizer; everyone by RBAC.
+//! Authorization chain: `system:masters` is always allowed, nodes are checked by the Node authorizer, and all other
+//! decisions fall to RBAC.
 
 pub(crate) mod node;
 pub(crate) mod rbac;
@@ -17,16 +18,16 @@ use crate::request::identity::Identity;
 use crate::storage::store::{Store, WatchCache, spawn_watch_cache};
 use rbac::Policy;
 
-/// All four RBAC kinds are kept under it.
+/// Storage key prefix of the four RBAC kinds.
 const RBAC_PREFIX: &str = "/registry/rbac.authorization.k8s.io/";
-/// How long a write of a role waits for this server's own rules to contain it, so that the next request
-/// of the same client meets them. The rules are at most a watch event behind.
+/// How long an RBAC write waits to take effect on this server, so that the client's next request sees it. The rules lag
+/// by at most one watch event.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Decision {
     pub allowed: bool,
-    /// Which rule allowed it, for reviews.
+    /// The rule that allowed the request, reported in access reviews.
     pub reason: String,
 }
 
@@ -54,14 +55,14 @@ struct Rules {
 
 pub(crate) struct Authorizer {
     store: Store,
-    /// What nodes may read.
+    /// The Node authorizer's graph of the objects that each node may read.
     graph: node::Graph,
     rules: watch::Receiver<Rules>,
     _watcher: AbortOnDropHandle<()>,
 }
 
 impl Authorizer {
-    /// Starts following the RBAC objects of this replica.
+    /// Starts watching the RBAC objects on the local replica.
     pub fn start(store: Store) -> Authorizer {
         let (sender, rules) = watch::channel(Rules::default());
         Authorizer {
@@ -88,7 +89,7 @@ impl Authorizer {
         self.policy().decide(identity, attributes)
     }
 
-    /// The refusal to answer with, in Kubernetes' words.
+    /// Authorizes a request. A denial carries the same message as in Kubernetes.
     pub fn check(&self, identity: &Identity, attributes: &Attributes<'_>) -> Result<(), Status> {
         if self.decide(identity, attributes).allowed {
             return Ok(());
@@ -110,7 +111,7 @@ impl Authorizer {
         })
     }
 
-    /// Waits until the rules contain a write made at `revision`.
+    /// Waits until the rules reflect the write at `revision`.
     pub async fn wait_for_revision(&self, revision: Revision) {
         let mut rules = self.rules.clone();
         let reached = rules.wait_for(|rules| rules.revision >= revision);

@@ -1,7 +1,7 @@
-//! Who acts as somebody else, and whether he may: `kubectl --as`, `--as-group` and `--as-uid`.
+//! User impersonation: `kubectl --as`, `--as-group` and `--as-uid`.
 //!
-//! Each user, group, uid and extra value is a permission of its own. gRPC says the same in its metadata, whose names are
-//! those of the headers.
+//! The user, the UID, and each group and extra value are authorized separately. gRPC requests use metadata keys with
+//! the same names as the HTTP headers.
 
 use std::collections::BTreeMap;
 
@@ -13,15 +13,15 @@ use crate::auth::authorize::Authorizer;
 use crate::request::attributes::Attributes;
 use crate::request::identity::{ANONYMOUS, AUTHENTICATED, Identity, UNAUTHENTICATED};
 
-/// The header that names whom a request is to count as.
+/// The header that names the user to impersonate.
 pub(crate) const USER: &str = "impersonate-user";
 
-/// Before the key of an extra value, in headers.
+/// Header name prefix for impersonated extra values.
 const EXTRA: &str = "impersonate-extra-";
-/// The group of what only this asks for.
+/// The API group of the `uids` and `userextras` resources, which exist only to authorize impersonation.
 const AUTHENTICATION: &str = "authentication.k8s.io";
 
-/// Whom the headers name.
+/// The identity requested by the impersonation headers.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Impersonation {
     user: String,
@@ -31,7 +31,7 @@ struct Impersonation {
 }
 
 impl Impersonation {
-    /// `None` where nobody is named.
+    /// Parses the impersonation headers. Returns `None` if there are none.
     fn read(headers: &HeaderMap) -> Result<Option<Impersonation>, Status> {
         let text = |value: &HeaderValue| {
             let text = std::str::from_utf8(value.as_bytes()).map(str::to_owned);
@@ -67,7 +67,7 @@ impl Impersonation {
         ))
     }
 
-    /// Refuses what the caller may not be.
+    /// Checks that the caller may impersonate every part of the identity.
     fn check(&self, authorizer: &Authorizer, caller: &Identity) -> Result<(), Status> {
         let authorize = |group: &str, resource: &str, subresource: &str, name: &str| {
             let attributes = Attributes {
@@ -137,7 +137,8 @@ impl Impersonation {
     }
 }
 
-/// Whom the caller acts as: himself, or whom he names and may be.
+/// Returns the effective identity: the impersonated one if it is requested and authorized, or the caller's own if none
+/// is requested.
 pub(crate) fn impersonate(
     authorizer: &Authorizer,
     caller: Identity,

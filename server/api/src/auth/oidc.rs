@@ -1,8 +1,7 @@
-//! Tokens that others have signed: OpenID Connect, as an AuthenticationConfiguration describes it.
+//! OIDC authentication, configured by an AuthenticationConfiguration.
 //!
-//! Each issuer's keys are fetched and kept by a task of its own (`keys`), so that one who is down keeps nobody waiting but
-//! his own users, and those only for a key that he has not shown before. What a token says becomes a user in
-//! `trireme_model::authentication`.
+//! A separate task fetches and caches each issuer's JWKS (`jwks`). An unreachable issuer therefore delays only its own
+//! users, and only for tokens with an unknown key ID. `trireme_model::authentication` maps claims to users.
 
 mod discovery;
 mod jwks;
@@ -17,9 +16,9 @@ use trireme_model::authentication::{Anonymous, Configuration, InvalidConfigurati
 use crate::request::identity::Identity;
 use jwks::{JwksCache, JwksSource};
 
-/// Whom this server believes besides the cluster itself.
+/// The trusted OIDC issuers and the anonymous authentication setting.
 pub(crate) struct Issuers {
-    /// The cluster's own, whom nobody else can be.
+    /// The cluster's service account issuer, which no OIDC issuer may use.
     cluster_issuer: String,
     current: RwLock<Arc<ActiveConfig>>,
 }
@@ -35,7 +34,7 @@ struct Provider {
 }
 
 impl Issuers {
-    /// Nobody, and everybody may ask without a name.
+    /// Creates a configuration with no OIDC issuers and anonymous requests allowed on all paths.
     pub fn new(cluster_issuer: &str) -> Issuers {
         let initial = ActiveConfig {
             anonymous: Anonymous::Everywhere,
@@ -52,7 +51,8 @@ impl Issuers {
         now.unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Believes what a file says from now on; one with faults changes nothing. Needs a tokio runtime.
+    /// Applies the content of an AuthenticationConfiguration file. An invalid file changes nothing. Requires a Tokio
+    /// runtime.
     pub fn set_authentication_config(&self, file: &str) -> Result<(), InvalidConfiguration> {
         let Configuration { issuers, anonymous } =
             Configuration::parse(file, &self.cluster_issuer)?;
@@ -60,7 +60,7 @@ impl Issuers {
         let providers = issuers.into_iter().map(|issuer| {
             let source = JwksSource::of(&issuer);
             let mut cached = before.providers.iter().map(|provider| &provider.keys);
-            // Who is where he was is not asked again.
+            // Reuse the cached keys of an issuer whose discovery settings are unchanged.
             let cached = cached.find(|keys| keys.source == source);
             let keys = cached.cloned().unwrap_or_else(|| JwksCache::start(source));
             Provider { issuer, keys }
@@ -73,12 +73,12 @@ impl Issuers {
         Ok(())
     }
 
-    /// Whether somebody without a name may ask at a path.
+    /// Returns true if anonymous requests are allowed for the path.
     pub fn allows_anonymous(&self, path: &str) -> bool {
         self.current().anonymous.allows(path)
     }
 
-    /// Whose token it is, if one of the issuers has signed it for this cluster.
+    /// Returns the token's user if a trusted issuer signed it for this cluster.
     pub async fn authenticate(&self, text: &str, now: jiff::Timestamp) -> Option<Identity> {
         let config = self.current();
         if config.providers.is_empty() {

@@ -15,11 +15,10 @@ use crate::storage::store::Store;
 
 pub(crate) const KEYS_PATH: &str = "/openid/v1/jwks";
 
-/// How far the clock of the server that made a token may be ahead of the one that is shown it: as with certificates, whose
-/// beginning is set back by as much.
+/// Allowed clock skew between the issuing and the verifying server. Certificates are backdated by the same amount.
 const MAX_CLOCK_SKEW_SECONDS: i64 = 3600;
 
-/// What a token was made for, and how long it lasts.
+/// The subject, audiences and expiry of a token to be issued.
 pub(crate) struct Grant<'a> {
     pub namespace: &'a str,
     pub name: &'a str,
@@ -29,16 +28,16 @@ pub(crate) struct Grant<'a> {
     pub bound: Option<BoundObject>,
 }
 
-/// The object that a token dies with.
+/// The object to which a token is bound. Deleting it invalidates the token.
 pub(crate) struct BoundObject {
     pub kind: &'static Kind,
     pub name: String,
     pub uid: String,
-    /// Of a pod that has a node: the claim that names it. The token tells of that node, and does not die with it.
+    /// The `node` claim for a scheduled pod. It is informational: deleting the node does not invalidate the token.
     pub node: Option<Value>,
 }
 
-/// Kinds that tokens are bound to, by the names of their claims.
+/// The kinds to which a token can be bound, by claim name.
 const BOUND_KINDS: [(&str, &Kind); 3] = [("node", NODE), ("pod", POD), ("secret", SECRET)];
 
 impl BoundObject {
@@ -48,7 +47,7 @@ impl BoundObject {
     }
 }
 
-/// The cluster's key for service account tokens. Every server holds the same one.
+/// The service account signing key, shared by all servers.
 pub(crate) struct TokenKey {
     key: SigningKey,
     random: SystemRandom,
@@ -80,7 +79,7 @@ impl TokenKey {
         &self.issuer
     }
 
-    /// Where others find what they verify tokens by: OpenID Connect's discovery.
+    /// Returns the OIDC discovery document, which lets external parties verify tokens.
     pub fn discovery(&self) -> Value {
         json!({
             "issuer": self.issuer,
@@ -91,7 +90,7 @@ impl TokenKey {
         })
     }
 
-    /// The public key, as a set (RFC 7517).
+    /// Returns the public key as a JWKS (RFC 7517).
     pub fn key_set(&self) -> Value {
         self.key.jwks()
     }
@@ -120,8 +119,8 @@ impl TokenKey {
         self.key.sign(&claims, &self.random)
     }
 
-    /// What a token says that this cluster signed for one of these audiences, and that has not expired. The API's own is the
-    /// [`issuer`](Self::issuer).
+    /// Returns the claims of an unexpired token that this cluster signed for one of `audiences`. The API server's own
+    /// audience is the [`issuer`](Self::issuer).
     pub fn verify(&self, token: &str, audiences: &[&str], now: Timestamp) -> Option<Claims> {
         let token = Token::parse(token, Dialect::Standard, &[SigningKey::ALGORITHM]).ok()?;
         if !token.is_signed_by(self.key.public_key()) {
@@ -149,7 +148,7 @@ impl TokenKey {
     }
 }
 
-/// Whom a token is for.
+/// The verified claims of a service account token.
 pub(crate) struct Claims {
     private: Value,
     audiences: Value,
@@ -162,7 +161,7 @@ impl Claims {
         all.is_some_and(|all| all.iter().any(|own| own == audience))
     }
 
-    /// The identity, if the service account and the pod still exist, as far as this server knows.
+    /// Returns the token's identity if its service account and bound object still exist on the local replica.
     pub fn identity(&self, store: &Store) -> Option<Identity> {
         let private = &self.private;
         let text = |value: &Value, field: &str| {

@@ -1,4 +1,5 @@
-//! What the leader does about APIServices: one for each group that is served, and in each whether somebody answers.
+//! APIService controller, run by the leader: registers an APIService for each locally served group version and
+//! maintains every APIService's `Available` condition.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,13 +24,14 @@ use crate::request::params::WriteOptions;
 use crate::request::route::Target;
 use crate::storage::store::{Store, Stored};
 
-/// Between looks while all servers answer, and while one does not. A look costs a server a page of text.
+/// Interval between availability checks while all backends are available; `RETRY_INTERVAL` applies otherwise. A check
+/// fetches one small discovery document per backend.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// After a change, which may be this duty's own.
+/// Delay before each further sync, because the triggering change may be this controller's own write.
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(100);
 
-/// Goes on for as long as it is polled. `client_authority` is the PEM of whom clients have their certificates from.
+/// Runs the controller until the future is dropped. `client_ca` is the PEM of the CA that issues client certificates.
 pub(crate) async fn run(registry: &Arc<Registry>, client_ca: &str) {
     let identity = Identity::server();
     let caller = Caller {
@@ -57,7 +59,7 @@ pub(crate) async fn run(registry: &Arc<Registry>, client_ca: &str) {
     }
 }
 
-/// Answers whether all servers do.
+/// Syncs all APIServices once. Returns true if all are available.
 async fn sync(caller: &Caller<'_>, client_ca: &str) -> Result<bool, Status> {
     front_proxy::ensure(caller, client_ca).await?;
     let (registry, kinds) = (caller.registry, caller.registry.crds.kinds());
@@ -94,7 +96,7 @@ async fn sync(caller: &Caller<'_>, client_ca: &str) -> Result<bool, Status> {
         };
         match written {
             Ok(_) => {}
-            // Somebody changes it or takes it away at this moment, which begins the next round.
+            // The APIService was changed or deleted concurrently, which triggers another sync.
             Err(status) if matches!(status.code, 404 | 409) => all_available = false,
             Err(status) => return Err(status),
         }

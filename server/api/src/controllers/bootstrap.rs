@@ -1,4 +1,4 @@
-//! What every cluster has from its first moment.
+//! Bootstrap controller: creates the objects that every cluster starts with.
 
 mod classes;
 mod component_roles;
@@ -30,7 +30,7 @@ use crate::storage::store::Store;
 const API_SERVICE: &str = "kubernetes";
 const API_NAMESPACE: &str = "default";
 const API_PORT: u16 = 443;
-/// Tries of an update of the API's endpoints that races with other servers'.
+/// Maximum number of attempts for a bootstrap write that races with other servers.
 const MAX_ATTEMPTS: u32 = 5;
 
 /// The settings that determine the bootstrap objects.
@@ -43,7 +43,7 @@ pub(crate) struct BootstrapConfig {
     pub mesh_gateways: bool,
 }
 
-/// Namespaces first, since all else lies in them.
+/// Returns the bootstrap objects. Namespaces come first, because other objects are created in them.
 pub(crate) fn objects() -> Vec<Value> {
     let mut objects: Vec<Value> = PERMANENT
         .iter()
@@ -132,7 +132,7 @@ pub(crate) async fn ensure(
     publish_servers(registry, config.service_network, &config.server_addresses).await
 }
 
-/// Whether somebody has deleted the API's Service or its endpoints.
+/// Returns true if the `kubernetes` Service, its Endpoints or its EndpointSlice has been deleted.
 pub(crate) fn is_api_service_missing(store: &Store) -> bool {
     let all = [kinds::SERVICE, kinds::ENDPOINTS, kinds::ENDPOINT_SLICE];
     all.into_iter().any(|kind| {
@@ -141,13 +141,13 @@ pub(crate) fn is_api_service_missing(store: &Store) -> bool {
     })
 }
 
-/// Sets Endpoints and EndpointSlice of the API's Service: it has no selector, and no pods behind it.
+/// Writes the Endpoints and EndpointSlice of the `kubernetes` Service, which has no selector or pods.
 pub(crate) async fn publish_servers(
     registry: &Arc<Registry>,
     service_network: ServiceNetwork,
     addresses: &[SocketAddr],
 ) -> Result<(), Status> {
-    // What only this machine reaches is no endpoint for anyone.
+    // Loopback addresses are not usable as endpoints.
     let mut addresses: Vec<SocketAddr> = addresses
         .iter()
         .copied()
@@ -163,7 +163,7 @@ pub(crate) async fn publish_servers(
     };
     addresses.sort();
     addresses.dedup();
-    // One port for all: the servers of a cluster share their configuration.
+    // All servers of a cluster are configured with the same port.
     let port = addresses.first().map_or(6443, SocketAddr::port);
     let ips: Vec<String> = addresses
         .iter()
@@ -199,7 +199,7 @@ pub(crate) async fn publish_servers(
     put(&caller, kinds::ENDPOINT_SLICE, slice).await
 }
 
-/// Creates the object, or brings it to this state.
+/// Creates the object, or replaces it if it exists.
 pub(crate) async fn put(caller: &Caller<'_>, kind: &Kind, object: Value) -> Result<(), Status> {
     let target = Target::object(kind, meta::namespace(&object), meta::name(&object));
     for _ in 0..MAX_ATTEMPTS {

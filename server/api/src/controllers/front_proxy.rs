@@ -17,7 +17,8 @@ use crate::registry::verb::create::ensure as ensure_object;
 const CONFIGURATION: &str = "extension-apiserver-authentication";
 const READER: &str = "extension-apiserver-authentication-reader";
 
-/// Makes what is missing. `client_authority` is the PEM of whom clients of the API itself have their certificates from.
+/// Creates the front-proxy CA, ConfigMap and reader role if they are missing. `client_ca` is the PEM of the CA that
+/// issues API client certificates.
 pub(super) async fn ensure(caller: &Caller<'_>, client_ca: &str) -> Result<(), Status> {
     let store = &caller.registry.store;
     let key = SECRET.key(NAMESPACE, CA_SECRET);
@@ -51,7 +52,7 @@ pub(super) async fn ensure(caller: &Caller<'_>, client_ca: &str) -> Result<(), S
 }
 
 fn configuration(client_ca: &str, front_proxy_ca: &str) -> Value {
-    // Lists are JSON in a text, as kube-apiserver writes them.
+    // Lists are JSON-encoded strings, as in kube-apiserver.
     json!({
         "apiVersion": "v1",
         "kind": "ConfigMap",
@@ -68,7 +69,8 @@ fn configuration(client_ca: &str, front_proxy_ca: &str) -> Value {
     })
 }
 
-/// The role by which aggregated servers read the ConfigMap: their manifests bind their accounts to it.
+/// Returns the Role for reading the ConfigMap, and its default binding. Extension API servers bind their service
+/// accounts to this Role.
 fn reader() -> [Value; 2] {
     let metadata = json!({
         "name": READER,

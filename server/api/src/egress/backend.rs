@@ -6,7 +6,7 @@ use rand::seq::IteratorRandom;
 use trireme_model::status::Status;
 use trireme_model::{Value, meta};
 
-/// Who is meant: `[SCHEME:]NAME[:PORT]`.
+/// A proxy target in the form `[SCHEME:]NAME[:PORT]`.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Address<'a> {
     pub tls: bool,
@@ -40,7 +40,7 @@ impl Address<'_> {
     }
 }
 
-/// Where the answer comes from.
+/// The endpoint to which a connection is made.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Backend {
     Pod {
@@ -48,7 +48,7 @@ pub(crate) enum Backend {
         name: String,
         port: u16,
     },
-    /// Outside any pod of the cluster.
+    /// An address outside the cluster's pods.
     Host { address: String, port: u16 },
 }
 
@@ -74,7 +74,7 @@ pub(crate) fn of_pod(address: &Address<'_>, pod: &Value) -> Result<Backend, Stat
             "pod {name} does not have a host assigned"
         )));
     }
-    // Nothing said: the first port that a container names.
+    // Without an explicit port, use the first declared container port.
     let first = list(pod, &["spec", "containers"])
         .flat_map(|container| list(container, &["ports"]))
         .find_map(|port| port_of(port, "containerPort"))
@@ -86,7 +86,7 @@ pub(crate) fn of_pod(address: &Address<'_>, pod: &Value) -> Result<Backend, Stat
     })
 }
 
-/// One of the Service's ready endpoints, by chance.
+/// Picks a random ready endpoint of the Service.
 pub(crate) fn of_service(
     address: &Address<'_>,
     service: &Value,
@@ -136,7 +136,8 @@ pub(crate) fn of_service(
     })
 }
 
-/// Whoever may write an EndpointSlice must not reach this server's own machine by it.
+/// Rejects loopback, link-local, unspecified and multicast addresses, so that an EndpointSlice cannot be used to reach
+/// this server's host.
 pub(crate) fn check_host(address: &str) -> Result<(), Status> {
     let own = match address.parse::<IpAddr>().map(|ip| ip.to_canonical()) {
         Ok(IpAddr::V4(ip)) => {

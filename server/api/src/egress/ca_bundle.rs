@@ -1,4 +1,4 @@
-//! Whom a webhook's certificate has to come from.
+//! TLS client configuration that verifies a server against a `caBundle`.
 
 use std::sync::Arc;
 
@@ -15,13 +15,13 @@ use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use x509_parser::prelude::{ASN1Time, FromDer, X509Certificate};
 
-/// The authorities that distributions install, for webhooks that bring none of their own.
+/// Paths of the system CA bundle, used when `caBundle` is empty.
 const SYSTEM_CA_PATHS: [&str; 2] = [
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",
 ];
 
-/// Believes these certificates, which are PEM in base64, and whom they have signed.
+/// Returns a TLS configuration that trusts the certificates in `bundle` (base64-encoded PEM) and those that they sign.
 pub(crate) fn config(bundle: &str) -> Result<ClientConfig, String> {
     let pem = STANDARD
         .decode(bundle)
@@ -65,7 +65,8 @@ fn system_ca_bundle() -> Result<Vec<u8>, String> {
     })
 }
 
-/// Many webhooks sign their certificate themselves and give it as its own authority, which rustls alone takes for none.
+/// A verifier that also accepts a server certificate listed in the bundle itself. Many webhooks use a self-signed
+/// certificate as their own CA, which rustls rejects by default.
 #[derive(Debug)]
 struct BundleVerifier {
     certificates: Vec<CertificateDer<'static>>,

@@ -1,4 +1,4 @@
-//! Plain connections to what stands behind a Service, for this server's own calls.
+//! Opens raw connections to Service endpoints for the API server's own outbound calls.
 
 use tokio::io::{AsyncRead, AsyncWrite};
 use trireme_model::Value;
@@ -10,11 +10,11 @@ use super::backend::{Address, Backend, check_host, of_service, unreachable_error
 use super::node_client::{self, DIAL_TIMEOUT, NodeClient};
 use crate::storage::store::Stored;
 
-/// What bytes go through both ways.
+/// A bidirectional byte stream.
 pub(crate) trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Duplex for T {}
 
-/// Connects to a port of one of the Service's ready endpoints, or of the host that it is another name for.
+/// Connects to one of the Service's ready endpoints, or to the external host of an ExternalName Service.
 pub(crate) async fn dial(
     egress: &Egress,
     namespace: &str,

@@ -4,7 +4,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, header};
 
 use super::link_rewrite;
 
-/// Headers that speak of one connection, not of the message.
+/// Hop-by-hop headers, which apply to one connection and are not forwarded.
 pub(crate) const HOP_BY_HOP: [HeaderName; 7] = [
     header::CONNECTION,
     header::CONTENT_LENGTH,
@@ -15,7 +15,7 @@ pub(crate) const HOP_BY_HOP: [HeaderName; 7] = [
     header::TRANSFER_ENCODING,
 ];
 
-/// The answer's headers, with redirects that lead through here again.
+/// Removes the hop-by-hop headers from a proxied response, and rewrites redirects to stay under `prefix`.
 pub(crate) fn rewrite_response_headers(mut headers: HeaderMap, prefix: &str) -> HeaderMap {
     for name in HOP_BY_HOP
         .iter()

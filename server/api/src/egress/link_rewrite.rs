@@ -1,6 +1,6 @@
-//! Links of a page that was written for `/`, and is shown under the proxy's path.
+//! Rewrites root-relative links in proxied HTML so that they point under the proxy path.
 
-/// Attributes that hold an address, by element, in order of the elements.
+/// The attributes that contain a URL, sorted by element.
 const URL_ATTRIBUTES: &[(&str, &[&str])] = &[
     ("a", &["href"]),
     ("area", &["href"]),
@@ -27,16 +27,16 @@ const URL_ATTRIBUTES: &[(&str, &[&str])] = &[
     ("track", &["src"]),
     ("video", &["poster", "src"]),
 ];
-/// Elements whose content has no tags.
+/// Raw text elements, whose content is not parsed for tags.
 const RAW_TEXT_ELEMENTS: [&str; 4] = ["script", "style", "textarea", "title"];
 
-/// An address as the client has to ask for it, if that differs.
+/// Returns the URL with `prefix` prepended, or `None` if it needs no rewriting.
 pub(crate) fn rewrite_url(address: &str, prefix: &str) -> Option<String> {
     let own = address.starts_with('/') && !address.starts_with("//");
     (own && !address.starts_with(prefix)).then(|| format!("{prefix}{address}"))
 }
 
-/// Puts `prefix` before the addresses in a page that begin with a slash. All else stays, byte by byte.
+/// Prepends `prefix` to all root-relative URLs in a page. All other bytes are preserved.
 pub(crate) fn rewrite(page: &[u8], prefix: &str) -> Vec<u8> {
     let mut out = Vec::with_capacity(page.len() + 1024);
     let mut rest = page;
@@ -68,7 +68,7 @@ fn find(text: &[u8], wanted: &[u8]) -> Option<usize> {
     text.windows(wanted.len()).position(|part| part == wanted)
 }
 
-/// Where `</element` stands, or the end.
+/// Returns the offset of the element's closing tag, or the length of `text` if there is none.
 fn closing_tag_offset(text: &[u8], element: &str) -> usize {
     let wanted = format!("</{element}");
     text.windows(wanted.len())
@@ -76,7 +76,7 @@ fn closing_tag_offset(text: &[u8], element: &str) -> usize {
         .unwrap_or(text.len())
 }
 
-/// Copies one opening tag; gives its length and its element.
+/// Copies one opening tag with its URLs rewritten. Returns its length and element name.
 fn tag(text: &[u8], prefix: &str, out: &mut Vec<u8>) -> (usize, String) {
     let word = |from: usize, ends: &[u8]| {
         text[from..]

@@ -1,4 +1,4 @@
-//! Connections to node agents, and through them to the pods that they run.
+//! Client for node agents (the kubelet API), and for tunnels through them to pods.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,17 +22,17 @@ use trireme_model::{Value, meta};
 use super::Egress;
 use crate::request::respond::{self, Body, BodyError};
 
-/// A node that does not answer within this is called unreachable, while the client still waits.
+/// Timeout for connecting to a node. Short enough that the client is still waiting when the error is returned.
 pub(crate) const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Where a node agent listens unless its Node says otherwise.
+/// The node agent's port if the Node's status does not specify one.
 const DEFAULT_NODE_PORT: u16 = 10250;
-/// Bytes of a refusal by the node that are passed on.
+/// Maximum size of a node's error response that is forwarded to the client.
 const MAX_ERROR_BYTES: usize = 64 * 1024;
 
-/// The agent of one node, ready to be asked once.
+/// A connection to one node agent, for a single request.
 pub(crate) struct NodeClient {
     sender: SendRequest<Full<Bytes>>,
-    /// For errors: the node and where it was dialled.
+    /// The node's name and address, for error messages.
     description: String,
     host: HeaderValue,
 }
@@ -67,7 +67,7 @@ impl NodeClient {
         })
     }
 
-    /// Asks, and waits for the answer's head. The agent must outlive the reading of the body.
+    /// Sends a request and waits for the response headers. The client must stay alive until the body has been read.
     pub async fn send(
         &mut self,
         mut request: Request<Full<Bytes>>,
@@ -132,7 +132,7 @@ pub(crate) async fn tls<Io: AsyncRead + AsyncWrite + Unpin>(
         .map_err(|error| error.to_string())
 }
 
-/// Speaks HTTP/1.1 over a connection.
+/// Performs the HTTP/1.1 client handshake on a stream.
 pub(crate) async fn handshake<Io>(stream: Io) -> Result<SendRequest<Full<Bytes>>, String>
 where
     Io: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -140,7 +140,7 @@ where
     let (sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
         .await
         .map_err(|error| error.to_string())?;
-    // Ends with the connection: when either side closes, or the client drops the response.
+    // The task ends when either side closes the connection or the client drops the response.
     tokio::spawn(async move {
         if let Err(error) = connection.with_upgrades().await {
             tracing::debug!(%error, "upstream connection closed with an error");
@@ -149,14 +149,14 @@ where
     Ok(sender)
 }
 
-/// Whether a header is the caller's own business with this server.
+/// Returns true for credential and impersonation headers, which must not be forwarded.
 pub(crate) fn is_credential_header(name: &http::HeaderName) -> bool {
     *name == header::AUTHORIZATION
         || *name == header::COOKIE
         || name.as_str().starts_with("impersonate-")
 }
 
-/// A body that is passed on as it comes. `open` lives until it has been read.
+/// Returns a streaming body that keeps `open` alive until it has been read.
 pub(crate) fn stream_body<T: Send + 'static>(body: Incoming, open: T) -> Body {
     body.map_err(|error| Box::new(error) as BodyError)
         .map_frame(move |frame| {
@@ -166,7 +166,7 @@ pub(crate) fn stream_body<T: Send + 'static>(body: Incoming, open: T) -> Body {
         .boxed_unsync()
 }
 
-/// Joins the client to whoever has agreed to switch protocols.
+/// Completes a protocol upgrade by connecting the client to the upstream that returned 101.
 pub(crate) fn proxy_upgrade(
     client: Option<OnUpgrade>,
     mut response: Response<Incoming>,
@@ -177,7 +177,7 @@ pub(crate) fn proxy_upgrade(
     Ok(response.map(|_| respond::empty()))
 }
 
-/// Passes bytes both ways until both sides are done.
+/// Copies bytes in both directions until both sides have closed.
 async fn splice(client: OnUpgrade, upstream: OnUpgrade) {
     let (client, upstream) = match (client.await, upstream.await) {
         (Ok(client), Ok(upstream)) => (client, upstream),
@@ -192,7 +192,7 @@ async fn splice(client: OnUpgrade, upstream: OnUpgrade) {
     }
 }
 
-/// The node's own words, as a Status.
+/// Converts a node's error response into a Status.
 pub(crate) async fn error_status(response: Response<Incoming>) -> Status {
     let code = response.status();
     let body = Limited::new(response.into_body(), MAX_ERROR_BYTES)
@@ -218,7 +218,7 @@ pub(crate) async fn error_status(response: Response<Incoming>) -> Status {
     }
 }
 
-/// Where the node's agent listens.
+/// Returns the address and port of a node's agent.
 pub(crate) fn node_address(node: &Value) -> Result<(String, u16), Status> {
     let status = node.get("status");
     let addresses = status

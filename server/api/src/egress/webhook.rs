@@ -1,7 +1,7 @@
-//! Calls to webhooks: programs that a configuration names by an address, or by a Service of the cluster.
+//! HTTP client for admission and conversion webhooks, addressed by URL or by Service.
 //!
-//! A call takes no longer than [`TIMEOUT`], and its answer no more room than [`MAX_RESPONSE_BYTES`]. Whom the webhook's
-//! certificate has to come from is in `trust`.
+//! A call is limited to [`TIMEOUT`] and its response to [`MAX_RESPONSE_BYTES`]. The `ca_bundle` module verifies the
+//! webhook's certificate.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,14 +14,14 @@ use trireme_model::Value;
 use super::dial::dial;
 use super::{Egress, ca_bundle, node_client};
 
-/// As long as kube-apiserver waits for the slowest webhook.
+/// The maximum webhook timeout, as in kube-apiserver.
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// Bytes of an answer: those of a page of large objects.
+/// Maximum response size, enough for a page of large objects.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
-/// Where webhooks listen unless their configuration says otherwise.
+/// The webhook port if the configuration specifies none.
 const DEFAULT_PORT: u16 = 443;
 
-/// Where a webhook is.
+/// The host or Service that serves a webhook.
 #[derive(Debug, PartialEq, Eq)]
 enum Location {
     Host(String),
@@ -33,12 +33,12 @@ struct Address {
     location: Location,
     port: u16,
     path: String,
-    /// What the webhook's certificate is for.
+    /// The name for which the webhook's certificate must be valid.
     name: String,
 }
 
 impl Address {
-    /// From a `clientConfig`.
+    /// Parses a `clientConfig`.
     fn of(config: &Value) -> Result<Address, String> {
         let text = |value: &Value, field: &str| value[field].as_str().unwrap_or("").to_owned();
         let service = &config["service"];
@@ -71,7 +71,7 @@ impl Address {
         })
     }
 
-    /// As errors name it, and as the webhook is told that it is called.
+    /// Returns `host:port` for the `Host` header and for error messages.
     fn host(&self) -> String {
         match self.name.contains(':') {
             true => format!("[{}]:{}", self.name, self.port),
@@ -80,7 +80,7 @@ impl Address {
     }
 }
 
-/// Sends a question to the webhook that a `clientConfig` describes, and answers with what it says.
+/// Posts a JSON body to the webhook that `config` (a `clientConfig`) describes, and returns the JSON response.
 pub(crate) async fn call(
     egress: &Egress,
     config: &Value,
@@ -89,7 +89,7 @@ pub(crate) async fn call(
     post_with_timeout(egress, config, &Address::of(config)?, payload, TIMEOUT).await
 }
 
-/// As [`call`], with less patience, which the webhook is told of.
+/// Calls a webhook like [`call`], but with the timeout `limit`, which is also sent in the `timeout` query parameter.
 pub(crate) async fn call_with_timeout(
     egress: &Egress,
     config: &Value,

@@ -1,4 +1,4 @@
-//! The gRPC form: the same typed requests as REST, from other messages.
+//! gRPC transport: maps protobuf messages to the same typed requests as the REST API.
 
 mod health;
 mod members;
@@ -17,13 +17,13 @@ use crate::registry::Registry;
 use crate::request::respond::{MAX_WARNING_BYTES, MAX_WARNINGS};
 pub use services::GrpcServices;
 
-/// Where the Kubernetes Status of an error travels, as JSON.
+/// Metadata key that carries an error's Kubernetes Status as JSON.
 const STATUS_KEY: &str = "trireme-status-bin";
 
-/// What an answer warns of, a text each.
+/// Metadata key for response warnings, with one entry per warning.
 const WARNING_KEY: &str = "trireme-warning-bin";
 
-/// Every gRPC service of this server: ours, those passed in, reflection and health.
+/// Returns all gRPC services of this server: the built-in ones, `others`, reflection and health.
 pub(crate) fn services(handler: &Arc<Handler>, others: GrpcServices) -> GrpcServices {
     let limit = handler.limits.max_object_bytes + MESSAGE_OVERHEAD_BYTES;
     let resources = ResourcesServer::new(resources::Service::new(handler.clone()))
@@ -40,17 +40,17 @@ pub(crate) fn services(handler: &Arc<Handler>, others: GrpcServices) -> GrpcServ
     match (reflection().build_v1(), reflection().build_v1alpha()) {
         (Ok(current), Ok(older)) => services.with(current).with(older),
         (Err(error), _) | (_, Err(error)) => {
-            // Only our own descriptors can cause it.
+            // Only invalid built-in descriptors can cause this.
             tracing::error!(%error, "failed to enable gRPC reflection");
             services
         }
     }
 }
 
-/// What a message holds beside its object.
+/// Allowance for the fields of a message other than its object.
 const MESSAGE_OVERHEAD_BYTES: usize = 64 * 1024;
 
-/// The nearest gRPC code, with the Status itself in the metadata.
+/// Converts a Status to the closest gRPC code, and attaches the Status itself as metadata.
 pub(crate) fn status(status: &Status) -> GrpcStatus {
     let code = match status.code {
         400 | 415 | 422 => Code::InvalidArgument,
@@ -73,7 +73,7 @@ pub(crate) fn status(status: &Status) -> GrpcStatus {
     GrpcStatus::with_metadata(code, status.message.clone(), metadata)
 }
 
-/// Within the same limits as over REST.
+/// Adds warnings to the metadata, with the same limits as over REST.
 fn add_warnings(metadata: &mut MetadataMap, warnings: &[String]) {
     for warning in warnings.iter().take(MAX_WARNINGS) {
         let truncated = &warning[..warning.floor_char_boundary(MAX_WARNING_BYTES)];

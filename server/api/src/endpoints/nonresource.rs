@@ -1,4 +1,4 @@
-//! Paths beside resources: health, version, discovery, OpenAPI, metrics.
+//! Non-resource endpoints: health, version, discovery, OpenAPI and metrics.
 
 use bytes::Bytes;
 use http::{HeaderValue, Request, Response, StatusCode, header};
@@ -13,13 +13,14 @@ use crate::aggregation::discovery as others;
 use crate::request::respond::{self, Body, Encoding, media_ranges};
 use crate::request::route::{self, Route};
 
-/// The level of Kubernetes' API that this server speaks.
+/// The Kubernetes API version that this server implements.
 const MAJOR: &str = "1";
 const MINOR: &str = "36";
 const GIT_VERSION: &str = concat!("v1.36.0+trireme-", env!("CARGO_PKG_VERSION"));
 
 const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
-/// How kubectl asks for it; Go cannot parse the `@` in an answer's Content-Type, so that names the other form.
+/// The media type that kubectl sends in `Accept`. Go cannot parse the `@` in a Content-Type, so responses use
+/// `OPENAPI_PROTOBUF`.
 const OPENAPI_PROTOBUF_ACCEPT: &str = "application/com.github.proto-openapi.spec.v2@v1.0+protobuf";
 const OPENAPI_PROTOBUF: &str = "application/com.github.proto-openapi.spec.v2.v1.0+protobuf";
 
@@ -118,7 +119,7 @@ pub(crate) async fn serve(
                 &document.hash,
                 Bytes::from_owner(document.bytes),
             );
-            // The index names each document with its hash, so that a copy is good for ever.
+            // The index links to each document by its hash, so such a response can be cached indefinitely.
             if request
                 .uri()
                 .query()
@@ -137,7 +138,7 @@ pub(crate) async fn serve(
     }
 }
 
-/// `ok`, or each check where the client asks for them or one fails, as Kubernetes writes them.
+/// Returns `ok`, or the individual checks in Kubernetes' format if `verbose` is set or a check fails.
 fn health(request: &Request<Bytes>, store: Result<(), String>) -> Response<Body> {
     let query = request.uri().query().unwrap_or("");
     let verbose = query.split('&').any(|part| part.starts_with("verbose"));
@@ -165,7 +166,7 @@ fn version() -> Value {
         "emulationMajor": MAJOR,
         "emulationMinor": MINOR,
         "gitVersion": GIT_VERSION,
-        // Clients want a commit to be one: git's own for none.
+        // Clients expect a valid commit hash, so use Git's null hash.
         "gitCommit": "0".repeat(40),
         "gitTreeState": "clean",
         "buildDate": "1970-01-01T00:00:00Z",
@@ -197,13 +198,13 @@ fn paths(kinds: &Kinds, mut paths: Vec<String>) -> Vec<String> {
         ]
         .map(str::to_owned),
     );
-    // A group of several versions comes once for each.
+    // A group with several versions was added once per version.
     paths.sort();
     paths.dedup();
     paths
 }
 
-/// Whether the client prefers the aggregated form of discovery, and we speak its version.
+/// Returns true if the client prefers aggregated discovery in a version that this server supports.
 fn wants_aggregated(request: &Request<Bytes>) -> bool {
     let wanted = media_ranges(request.headers())
         .into_iter()
@@ -242,7 +243,7 @@ fn openapi_v2(kinds: &Kinds, others: &[Value], request: &Request<Bytes>) -> Resp
     cached(request, "application/json", &document.hash, bytes)
 }
 
-/// A document that changes only with the table of kinds: clients keep it by its tag.
+/// Serves a document that changes only with the set of served kinds, with an ETag for client-side caching.
 fn cached(
     request: &Request<Bytes>,
     content_type: &'static str,

@@ -1,4 +1,4 @@
-//! The `proxy` of pods, Services and nodes: HTTP through this server to what they serve.
+//! The `proxy` subresource of pods, Services and nodes: forwards HTTP requests to them.
 
 use std::future::ready;
 use std::sync::Arc;
@@ -27,9 +27,9 @@ use crate::request::respond::{self, Body};
 use crate::request::route::Target;
 use crate::storage::store::Freshness;
 
-/// The part of pods, Services and nodes that is answered here.
+/// The name of the subresource.
 pub(crate) const SUBRESOURCE: &str = "proxy";
-/// A longer page is shown with the links that it has.
+/// Maximum size of an HTML page whose links are rewritten. Larger pages are forwarded unchanged.
 const MAX_PAGE_BYTES: usize = 8 << 20;
 
 pub(crate) async fn connect(
@@ -58,7 +58,7 @@ pub(crate) async fn connect(
     Ok(response)
 }
 
-/// Passes a request on that was allowed.
+/// Forwards an authorized request to its backend.
 async fn forward(
     caller: &Caller<'_>,
     target: &Target,
@@ -116,10 +116,10 @@ async fn forward(
     proxy_response(client, reply, sender, &prefix).await
 }
 
-/// What stands before the part that is passed on, and that part with its slash.
+/// Splits a path into the proxy prefix and the path to forward, including its leading slash.
 fn split(path: &str) -> (&str, &str) {
-    // `/api/v1/nodes/NAME/proxy` and `/api/v1/namespaces/NAMESPACE/KIND/NAME/proxy`: names cannot hide a slash, so
-    // the first `proxy` behind a name is the one.
+    // The prefix is `/api/v1/nodes/NAME/proxy` or `/api/v1/namespaces/NAMESPACE/KIND/NAME/proxy`. Names cannot contain
+    // a slash, so counting segments finds its end.
     let mut at = 0;
     let mut segments = 0;
     let namespaced = path
@@ -141,7 +141,7 @@ fn split(path: &str) -> (&str, &str) {
     (path, "")
 }
 
-/// A page's relative links need the slash at the end.
+/// Redirects to the path with a trailing slash, which relative links in the page need.
 fn redirect(request: &Request<Bytes>) -> Result<Response<Body>, Status> {
     let uri = request.uri();
     let query = uri
@@ -164,7 +164,7 @@ async fn open(
 ) -> Result<SendRequest<Full<Bytes>>, Status> {
     match backend {
         Backend::Pod { node, name, port } => {
-            // Clients try again after 503, as they should where a pod does not listen yet.
+            // Return 503 so that clients retry, for example when the pod is not listening yet.
             let failed = |status: Status| unreachable_error(status.message);
             let agent = NodeClient::connect(egress, node).await.map_err(failed)?;
             let tunnel = agent.tunnel(namespace, name, *port).await;
@@ -193,8 +193,8 @@ where
             .await
             .map_err(unreachable_error);
     }
-    // Whoever answers is believed, as by kube-apiserver: the cluster knows which pod it connects to, and what certificate
-    // runs there is its owner's choice.
+    // Like kube-apiserver, do not verify the backend's certificate. The connection goes to a known pod, whose owner
+    // chooses the certificate.
     let mut config = trireme_client::unverified_config().map_err(unreachable_error)?;
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     let config = Arc::new(config);
@@ -207,8 +207,8 @@ where
         .map_err(unreachable_error)
 }
 
-/// The request as the backend gets it, and the client's connection if it wants another protocol. `prefix`: where the
-/// backend's pages seem to be; nodes are not told.
+/// Builds the upstream request, and returns the client's connection if it requests an upgrade. `prefix` is the proxy
+/// path for the `X-Forwarded-*` headers, which are not sent to nodes.
 fn upstream_request(
     request: Request<Bytes>,
     prefix: Option<&str>,
@@ -231,14 +231,14 @@ fn upstream_request(
             headers.append(name, value.clone());
         }
     }
-    // A browser's pages come as text, so that their links can be led through here.
+    // Request uncompressed HTML for browsers, so that its links can be rewritten.
     let wants_html = headers
         .get(header::ACCEPT)
         .is_some_and(|kinds| kinds.as_bytes().starts_with(b"text/html"));
     if wants_html {
         headers.remove(header::ACCEPT_ENCODING);
     }
-    // HTTP/2 names the host in the address.
+    // HTTP/2 carries the host in the URI authority.
     if let Some(host) = parts.uri.authority()
         && let Ok(host) = HeaderValue::from_str(host.as_str())
     {
@@ -291,7 +291,7 @@ async fn proxy_response<T: Send + 'static>(
     Ok(response)
 }
 
-/// A page with its links led through here; what is longer than a page comes as it is.
+/// Buffers an HTML body and rewrites its links. A body larger than `MAX_PAGE_BYTES` is streamed unchanged.
 async fn rewrite_html<T: Send + 'static>(
     mut body: Incoming,
     open: T,
@@ -311,7 +311,7 @@ async fn rewrite_html<T: Send + 'static>(
     Ok(respond::full(link_rewrite::rewrite(&read, prefix)))
 }
 
-/// HTML that can be read here.
+/// Returns true if the response is uncompressed HTML.
 fn is_plain_html(headers: &HeaderMap) -> bool {
     let kind = headers.get(header::CONTENT_TYPE);
     kind.is_some_and(|kind| kind.as_bytes().starts_with(b"text/html"))

@@ -1,4 +1,4 @@
-//! From an HTTP request to a verb and back.
+//! REST handler: authenticates and routes an HTTP request, runs its verb, and encodes the response.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -40,17 +40,17 @@ const PATCH_TYPES: &[&str] = &[
     "application/apply-patch+yaml",
 ];
 
-/// What a request is counted as, and what is noted of it.
+/// The metrics labels, flow control classification and audit event of a request.
 struct RequestRecord {
     verb: &'static str,
     resource: String,
-    /// How it was classified, where it had to wait for its turn.
+    /// The API Priority and Fairness classification, if the request went through flow control.
     mark: Option<Arc<Classification>>,
     audit_entry: Option<audit::Entry>,
 }
 
 impl RequestRecord {
-    /// Waits until a request of so many seats may begin.
+    /// Waits until API Priority and Fairness admits the request with the given number of seats.
     async fn acquire_seats(
         &mut self,
         flow_control: &FlowControl,
@@ -77,7 +77,7 @@ pub(crate) async fn handle(
         mark: None,
         audit_entry: None,
     };
-    // Watches and streams answer their head within it too; what follows has its own end.
+    // For watches and streams, the timeout covers only the response headers.
     let limit = handler.limits.request_timeout;
     let wants_pretty = pretty::is_wanted(&request);
     let (result, annotations) = {
@@ -165,7 +165,7 @@ async fn dispatch(
             .iter()
             .try_for_each(|it| route::check_segment(it))?;
         let info = RequestInfo::parse(&request, &segments);
-        // Until the answer begins.
+        // The seat is held until the response headers arrive.
         let _permit = match info.is_long_running() {
             true => None,
             false => Some(
@@ -174,7 +174,7 @@ async fn dispatch(
                     .await?,
             ),
         };
-        // The other server may ask the same rules again.
+        // The extension API server may authorize the request again.
         handler
             .registry
             .authorizer
@@ -189,7 +189,7 @@ async fn dispatch(
     }
     let mut kinds = handler.registry.crds.kinds();
     let route = match route::parse(&kinds, &path) {
-        // Without an identity even what there is stays unsaid.
+        // Do not reveal to anonymous clients which paths exist.
         Err(_) if identity.is_anonymous() => return Err(Status::unauthorized()),
         Err(error) => {
             let missing = |kinds: &Kinds, error: Status| match error.code {
@@ -219,7 +219,8 @@ async fn dispatch(
         return serve_nonresource(handler, &identity, &kinds, route, &request).await;
     };
     if identity.is_anonymous() {
-        // What a role lets everybody read, such as how to find the cluster. Nothing else is even looked at.
+        // Anonymous clients can only get individual objects that RBAC makes public, such as the cluster's discovery
+        // information. Other requests are rejected without further processing.
         if *request.method() != Method::GET || target.name.is_empty() {
             return Err(Status::unauthorized());
         }
@@ -250,7 +251,7 @@ async fn dispatch(
     Ok(response)
 }
 
-/// Paths that are no resources.
+/// Authorizes and serves a non-resource path.
 async fn serve_nonresource(
     handler: &Handler,
     identity: &Identity,
@@ -269,7 +270,8 @@ async fn serve_nonresource(
     nonresource::serve(handler, kinds, route, request).await
 }
 
-/// Kubernetes answers the deletion of these with the object, and generated clients read nothing else.
+/// Returns true for kinds whose delete response is the object rather than a Status, as in Kubernetes. Generated clients
+/// cannot decode anything else.
 fn delete_returns_object(kind: &kinds::Kind) -> bool {
     match kind.group() {
         "" => [
@@ -287,7 +289,7 @@ fn delete_returns_object(kind: &kinds::Kind) -> bool {
     }
 }
 
-/// One request for a resource.
+/// One REST request for a resource.
 struct ResourceRequest<'a> {
     flow_control: &'a FlowControl,
     caller: Caller<'a>,
@@ -323,11 +325,11 @@ impl ResourceRequest<'_> {
             .ok_or_else(Status::method_not_allowed_here)?;
         record.verb = verb;
         let info = RequestInfo::of(verb, &self.target);
-        // Of a watch: until it has begun.
+        // A watch holds its seats only during initialization.
         let _permit = record
             .acquire_seats(self.flow_control, &self.caller, &info, self.seats(verb))
             .await?;
-        // Boxed, or every request would be as large as the largest of them.
+        // Box the futures, or every request would be as large as the largest verb's.
         match verb {
             "watch" => self.watch().boxed(),
             "list" => self.list().boxed(),
@@ -341,7 +343,7 @@ impl ResourceRequest<'_> {
         .await
     }
 
-    /// What is done, in Kubernetes' words; `None` where there is no such thing.
+    /// Returns the Kubernetes verb of the request, or `None` if the method is not valid for the path.
     fn verb(&self, watch: bool) -> Option<&'static str> {
         let collection = self.target.name.is_empty();
         match self.method {
@@ -357,7 +359,7 @@ impl ResourceRequest<'_> {
         }
     }
 
-    /// How many seats it takes: lists, and watches that begin with one, by what there is to read.
+    /// Estimates the request's seats. Lists, and watches that start with a list, are sized by the data to be read.
     fn seats(&self, verb: &str) -> u64 {
         let resumes = !matches!(self.params.text("resourceVersion"), "" | "0")
             && !self.params.flag("sendInitialEvents");
@@ -407,7 +409,7 @@ impl ResourceRequest<'_> {
         self.object(accepted, StatusCode::OK, Outcome::of(document))
     }
 
-    /// An object in the form that the client accepts.
+    /// Builds a response with the object in the format that the client accepts.
     fn object(
         &self,
         accepted: Accepted,
@@ -437,7 +439,7 @@ impl ResourceRequest<'_> {
         );
         let mut selection = Selection::parse(&self.target.kind, labels, fields)?;
         if !self.target.name.is_empty() {
-            // The older way to watch one object is a path.
+            // The legacy way to watch a single object names it in the path.
             let own = format!("metadata.name={}", self.target.name);
             selection = Selection::parse(&self.target.kind, labels, &own)?;
         }
@@ -610,11 +612,11 @@ impl ResourceRequest<'_> {
                         vec![error],
                     ));
                 }
-                // Not all JSON is YAML: characters may be escaped in pairs.
+                // Try JSON first, because JSON with surrogate pair escapes is not valid YAML.
                 let body = self.request.body();
                 let decoded = body::decode_json(body).or_else(|_| body::decode_yaml(body))?;
-                // Kubernetes merges no unknown field, whatever the client says. The first release did so with a warning, which
-                // holds for built-in kinds.
+                // In Kubernetes, server-side apply always rejects unknown fields, regardless of `fieldValidation`.
+                // Built-in kinds only warn, for compatibility with the first release.
                 let mut options = options;
                 if target.kind.is_from_crd() && decoded.duplicates.is_empty() {
                     options.validation = FieldValidation::Strict;
@@ -677,7 +679,7 @@ impl ResourceRequest<'_> {
             .await?;
         let options = self.delete_options()?;
         let outcome = verb::delete::delete(&self.caller, &self.target, &options).await?;
-        // What goes gracefully is shown as it is now; what is gone is confirmed.
+        // A graceful deletion returns the current object. A completed deletion returns a success Status.
         if outcome.deleted && !delete_returns_object(&self.target.kind) {
             let object = outcome.document.into_value()?;
             let status = trireme_model::status::success(

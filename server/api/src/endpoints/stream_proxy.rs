@@ -1,5 +1,5 @@
-//! Log, exec, attach and port-forward: authorized here, spoken by the node. The upgraded connection is
-//! spliced through unchanged.
+//! Pod log, exec, attach and port-forward. The API server authorizes the request and proxies it to the node, which
+//! implements the protocol. Upgraded connections are forwarded unchanged.
 
 use bytes::Bytes;
 use form_urlencoded::Serializer;
@@ -36,7 +36,7 @@ pub(crate) async fn connect(
     let subresource = target.subresource_name();
     match (subresource, request.method()) {
         ("log", &Method::GET) => caller.authorize("get", target, None).await?,
-        // Whoever reaches into a container needs `create`, also where WebSocket makes it a GET.
+        // Access to a container requires `create`, even though a WebSocket upgrade uses GET.
         ("exec" | "attach" | "portforward", &(Method::GET | Method::POST)) => {
             caller.authorize("create", target, None).await?;
         }
@@ -101,7 +101,7 @@ pub(crate) async fn connect(
     Ok(response)
 }
 
-/// What was asked for, as those see it who may refuse it.
+/// Returns the request's options object for admission.
 fn options(subresource: &str, params: &Params) -> Value {
     if subresource == "portforward" {
         let ports = params
@@ -126,7 +126,7 @@ fn options(subresource: &str, params: &Params) -> Value {
     options
 }
 
-/// The path and query under which the node agent serves what was asked for.
+/// Returns the kubelet API path and query for the request.
 fn node_path(target: &Target, params: &Params, pod: &Value) -> Result<String, Status> {
     let subresource = target.subresource_name();
     let mut query = Serializer::new(String::new());
@@ -147,14 +147,14 @@ fn node_path(target: &Target, params: &Params, pod: &Value) -> Result<String, St
             query,
         ));
     }
-    // kubectl asks for exec in words, the node is asked as a kubelet is.
+    // Translate the API parameters to the names that the kubelet API uses.
     for (requested, upstream) in [
         ("stdin", "input"),
         ("stdout", "output"),
         ("stderr", "error"),
         ("tty", "tty"),
     ] {
-        // Attach shows output where nothing is said.
+        // Attach defaults to stdout and stderr.
         let default = subresource == "attach" && matches!(requested, "stdout" | "stderr");
         if params.optional_flag(requested).unwrap_or(default) {
             query.append_pair(upstream, "1");
@@ -225,7 +225,7 @@ fn log_query(params: &Params, query: &mut Serializer<'_, String>) -> Result<(), 
     Ok(())
 }
 
-/// The container that is meant: the one asked for, the annotated default, or the only one.
+/// Selects the container: the requested one, the default from the annotation, or the only one.
 fn container(requested: &str, pod: &Value) -> Result<String, Status> {
     let name = meta::name(pod);
     let names = |field: &str| -> Vec<String> {

@@ -1,6 +1,6 @@
-//! Objects and lists as whole documents, tables or metadata only.
+//! Response transformations: renders objects and lists in full, as a Table, or as PartialObjectMetadata.
 //!
-//! What lies in the store goes out as it lies there: only what cells are made of is read.
+//! Stored bytes are copied to the output without re-encoding. Only the fields needed for table cells are parsed.
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -12,7 +12,7 @@ use crate::registry::verb::list::Listing;
 use crate::request::respond::{Accepted, Shape};
 use crate::storage::document::Document;
 
-/// Kubernetes ignores an `includeObject` that it does not know.
+/// Parses `includeObject`. As in Kubernetes, an unknown value is ignored.
 pub(crate) fn include(text: &str) -> IncludeObject {
     IncludeObject::parse(text).unwrap_or_default()
 }
@@ -35,7 +35,7 @@ pub(crate) fn object(
     }
 }
 
-/// A table with one row.
+/// Renders one object as a single-row Table.
 pub(crate) fn table_of(
     kind: &Kind,
     document: &Document,
@@ -102,7 +102,7 @@ pub(crate) fn list(
     }
 }
 
-/// A shape in the version that was asked for.
+/// Converts a Table or metadata response to `meta.k8s.io/v1beta1` if the client requested it.
 pub(crate) fn in_version(accepted: Accepted, json: Vec<u8>) -> Vec<u8> {
     if accepted.beta
         && let Ok(mut shaped) = serde_json::from_slice(&json)
@@ -113,7 +113,7 @@ pub(crate) fn in_version(accepted: Accepted, json: Vec<u8>) -> Vec<u8> {
     json
 }
 
-/// The older version differs in its name alone.
+/// Relabels a response as `meta.k8s.io/v1beta1`, which differs from v1 only in `apiVersion`.
 pub(crate) fn to_v1beta1(shaped: &mut Value) {
     if shaped["apiVersion"] != "meta.k8s.io/v1" {
         return;
@@ -145,7 +145,7 @@ mod tests {
             "spec": {"containers": [{"name": "c", "image": "i"}], "nodeName": "n"},
             "status": {"phase": "Succeeded", "containerStatuses": [{"name": "c", "restartCount": 2, "ready": false}]},
         });
-        // As the store writes it.
+        // Use the storage layout, with `metadata` first.
         let mut raw = format!("{{\"metadata\":{}", object["metadata"]);
         for field in ["apiVersion", "kind", "spec", "status"] {
             raw += &format!(",\"{field}\":{}", object[field]);
@@ -156,7 +156,7 @@ mod tests {
         })
     }
 
-    /// What is spliced together is what comes of reading each object and writing it again.
+    /// Splicing stored bytes must give the same result as decoding and re-encoding each object.
     #[test]
     fn spliced_output_matches_decoded_output() {
         let now: Timestamp = "2026-01-02T00:00:00Z".parse().unwrap();

@@ -1,4 +1,4 @@
-//! A watch as the lines of an HTTP response, or as its messages in protobuf.
+//! Encodes a watch as an HTTP response body: JSON lines or protobuf frames.
 
 use bytes::{Bytes, BytesMut};
 use http::{HeaderValue, Response, header};
@@ -15,14 +15,14 @@ use crate::request::clock;
 use crate::request::respond::{Accepted, Body, BodyError, Encoding, Shape};
 use crate::storage::document::Document;
 
-/// The bookmark behind the last initial event carries it.
+/// The annotation on the bookmark that follows the last initial event.
 const INITIAL_EVENTS_END: &str = "k8s.io/initial-events-end";
 
 struct WatchEncoder {
     watching: Watcher,
     shape: Shape,
     include: String,
-    /// Tables name their columns only once in a stream.
+    /// A Table watch sends the column definitions only once.
     columns_sent: bool,
     ended: bool,
 }
@@ -63,7 +63,7 @@ pub(crate) fn respond(
     Ok(response)
 }
 
-/// The same events for a client that takes nothing but protobuf.
+/// Re-encodes JSON watch events as protobuf frames.
 fn to_protobuf(lines: &[u8]) -> Result<Bytes, BodyError> {
     let mut out = Vec::new();
     for event in serde_json::Deserializer::from_slice(lines).into_iter::<Value>() {
@@ -72,7 +72,7 @@ fn to_protobuf(lines: &[u8]) -> Result<Bytes, BodyError> {
     Ok(out.into())
 }
 
-/// The same events for a client that knows shapes by their older version.
+/// Re-encodes watch events for a client that requested `meta.k8s.io/v1beta1`.
 fn to_v1beta1(lines: &[u8]) -> Result<Bytes, BodyError> {
     let mut out = Vec::new();
     for event in serde_json::Deserializer::from_slice(lines).into_iter::<Value>() {
@@ -90,7 +90,7 @@ impl WatchEncoder {
             return None;
         }
         let items = self.watching.next().await?;
-        // One event is the usual case: its shared frame goes out without a copy.
+        // Fast path for the common single event: send its shared frame without copying.
         if let [item] = items.as_slice() {
             return Some(self.line(item).unwrap_or_else(|status| self.error(&status)));
         }
@@ -120,7 +120,7 @@ impl WatchEncoder {
             Item::Event { event_type, shared } => match self.shape {
                 Shape::Whole => shared.frame(*event_type),
                 Shape::Metadata => shared.partial_frame(*event_type),
-                // Ages are of the moment.
+                // Table rows are not cached, because the age column depends on the current time.
                 Shape::Table => self.row(event_type.name(), &shared.document(*event_type)?),
             },
             Item::Bookmark {
@@ -137,7 +137,7 @@ impl WatchEncoder {
         }
     }
 
-    /// A table with the object's row.
+    /// Encodes an event as a single-row Table.
     fn row(&mut self, event_type: &str, document: &Document) -> Result<Bytes, Status> {
         let (kind, include) = (&self.watching.kind, transform::include(&self.include));
         let include_columns = !std::mem::replace(&mut self.columns_sent, true);

@@ -1,7 +1,8 @@
-//! The audit log: who asked for what, whether he might, and how it ended, in the lines of audit.k8s.io/v1.
+//! Audit logging: records each request's user, authorization decision and result as audit.k8s.io/v1 JSON lines.
 //!
-//! The [policy](trireme_model::audit) says what is noted. An [`Entry`] goes with a request from when it is known to the end of its
-//! answer. Nothing here waits: lines go to an [`AuditLog`], which loses what it cannot take.
+//! The [audit policy](trireme_model::audit) selects what is recorded. An [`Entry`] accompanies a request from
+//! authentication to the end of its response. Auditing never blocks: the [`AuditLog`] drops lines that it cannot
+//! buffer.
 
 mod annotations;
 mod entry;
@@ -25,12 +26,13 @@ use trireme_model::audit::Policy;
 use crate::auth::authenticate::Authenticator;
 use crate::auth::authorize::Authorizer;
 
-/// Where lines go.
+/// An audit backend that receives the log lines.
 pub trait AuditLog: Send + Sync + 'static {
-    /// Takes a line with its end, without waiting for a disk: what there is no room for is lost, and counted.
+    /// Queues a newline-terminated line without blocking on disk I/O. If the buffer is full, the line is dropped and
+    /// counted.
     fn write(&self, line: Vec<u8>);
 
-    /// How many were lost.
+    /// Returns the number of dropped lines.
     fn lost(&self) -> u64;
 }
 
@@ -49,7 +51,7 @@ impl Audit {
         })
     }
 
-    /// For requests from now on.
+    /// Replaces the audit policy for subsequent requests.
     pub fn set_policy(&self, policy: Policy) {
         let mut own = self.policy.write().unwrap_or_else(PoisonError::into_inner);
         *own = Arc::new(policy);
@@ -65,7 +67,7 @@ impl Audit {
         self.log.write(line);
     }
 
-    /// Under kube-apiserver's names.
+    /// Renders the audit metrics, using kube-apiserver's names.
     pub(crate) fn metrics(&self) -> String {
         let (events, lost) = (self.events.load(Ordering::Relaxed), self.log.lost());
         let mut out = String::new();

@@ -1,5 +1,5 @@
-//! Whose request is next: priority and fairness, as the FlowSchemas and PriorityLevelConfigurations say that this server's
-//! replica has. The crate `trireme-flowcontrol` decides, here requests wait.
+//! API Priority and Fairness (KEP-1040), configured by the FlowSchemas and PriorityLevelConfigurations on the local
+//! replica. The `trireme-flowcontrol` crate makes the dispatch decisions; this module suspends and wakes the requests.
 
 mod configuration;
 mod metrics;
@@ -23,9 +23,9 @@ use crate::request::identity::Identity;
 use crate::storage::store::{Store, WatchCache, spawn_watch_cache};
 pub(crate) use work_estimator::WorkEstimator;
 
-/// Both kinds are kept under it.
+/// Storage key prefix of FlowSchemas and PriorityLevelConfigurations.
 const PREFIX: &str = "/registry/flowcontrol.apiserver.k8s.io/";
-/// A request waits for its turn for this part of the time that it may take, as in Kubernetes: the rest is for its work.
+/// A request is queued for at most its timeout divided by this value, as in Kubernetes. The rest is left for execution.
 const QUEUE_TIMEOUT_DIVISOR: u32 = 4;
 const SCHEMA_HEADER: &str = "x-kubernetes-pf-flowschema-uid";
 const LEVEL_HEADER: &str = "x-kubernetes-pf-prioritylevel-uid";
@@ -37,7 +37,7 @@ pub(crate) struct FlowControl {
     _watcher: AbortOnDropHandle<()>,
 }
 
-/// Where requests wait.
+/// The dispatcher state and the wakers of queued requests.
 struct WaitQueues {
     started: Instant,
     state: Mutex<State>,
@@ -45,17 +45,17 @@ struct WaitQueues {
 
 struct State {
     fairness: Dispatcher,
-    /// By the numbers of tickets.
+    /// The wakers of queued requests, indexed by ticket number.
     wakers: Vec<Option<Waker>>,
 }
 
 impl State {
-    /// What a request that has gone was waked by: it keeps its task's memory.
+    /// Removes a ticket's waker, which would otherwise keep its task's memory alive.
     fn take_waker(&mut self, ticket: Ticket) -> Option<Waker> {
         self.wakers.get_mut(ticket.number())?.take()
     }
 
-    /// Those who are waked outside the lock.
+    /// Takes the wakers of dispatched requests, to be woken after the lock is released.
     fn wakers(&mut self, dispatched: Vec<Ticket>) -> Vec<Waker> {
         let waiting = dispatched.into_iter();
         waiting
@@ -73,12 +73,12 @@ impl WaitQueues {
                 wakers: Vec::new(),
             }),
         };
-        // Until the store has been read.
+        // Use the default configuration until the store has been read.
         queues.configure(configuration::configuration(&[]));
         queues
     }
 
-    /// Nothing that holds the lock can stop half way and leave the state wrong.
+    /// Locks the state. Poisoning is ignored, because no holder can leave the state inconsistent.
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -96,14 +96,14 @@ impl WaitQueues {
     }
 }
 
-/// A request's place, whether it waits or is worked on. It is free again when this is dropped, at whatever moment.
+/// A request's place in a queue, or its seats once it is executing. Dropping it releases them at any point.
 pub(crate) struct Permit {
     queues: Arc<WaitQueues>,
     ticket: Option<Ticket>,
 }
 
 impl Permit {
-    /// Returns when it is this one's turn.
+    /// Waits until the request is dispatched.
     async fn dispatched(&self) {
         std::future::poll_fn(|context| {
             let mut state = self.queues.state();
@@ -123,7 +123,7 @@ impl Permit {
         .await;
     }
 
-    /// Has waited long enough. An error says after how many seconds the client may come again.
+    /// Leaves the queue after the wait timed out. The error is the `Retry-After` value in seconds.
     fn time_out(mut self) -> Result<Permit, u32> {
         let Some(ticket) = self.ticket else {
             return Ok(self);
@@ -131,7 +131,7 @@ impl Permit {
         let mut state = self.queues.state();
         let rejected = state.fairness.time_out(ticket, self.queues.now_us());
         let Some((seconds, dispatched)) = rejected else {
-            // It has begun at the last moment.
+            // The request was dispatched just before the timeout.
             drop(state);
             return Ok(self);
         };
@@ -158,7 +158,7 @@ impl Drop for Permit {
     }
 }
 
-/// What became of a request at the door.
+/// The classification of a new request, and whether it was dispatched, queued or rejected.
 pub(crate) struct Arrival {
     pub mark: Arc<Classification>,
     permit: Result<Permit, u32>,
@@ -167,7 +167,7 @@ pub(crate) struct Arrival {
 }
 
 impl Arrival {
-    /// Waits until the request may begin. Who does not await it gives its place back.
+    /// Waits until the request may execute. Dropping the future removes the request from its queue.
     pub async fn permit(self) -> Result<Permit, Status> {
         let permit = match self.permit {
             Ok(permit) if self.is_queued => {
@@ -180,7 +180,7 @@ impl Arrival {
             }
             permit => permit,
         };
-        // In Kubernetes' words.
+        // The message matches Kubernetes.
         permit.map_err(|seconds| {
             Status::too_many_requests("Too many requests, please try again later.", seconds)
         })
@@ -188,7 +188,7 @@ impl Arrival {
 }
 
 impl FlowControl {
-    /// Starts following the objects of this replica.
+    /// Starts watching the flow control configuration on the local replica.
     pub fn start(store: Store, limits: &Limits) -> FlowControl {
         let queues = Arc::new(WaitQueues::new(limits.max_requests));
         FlowControl {
@@ -199,7 +199,7 @@ impl FlowControl {
         }
     }
 
-    /// A request comes. `width` is the number of its seats.
+    /// Classifies and enqueues a request that needs the given number of seats.
     pub fn enqueue(
         &self,
         identity: &Identity,
@@ -234,13 +234,13 @@ impl FlowControl {
         }
     }
 
-    /// What there is to tell, in Prometheus' text form.
+    /// Renders the flow control metrics in the Prometheus text format.
     pub fn render(&self) -> String {
         metrics::render(&self.queues.state().fairness)
     }
 }
 
-/// Tells the client how its request was classified, by uids.
+/// Adds the UIDs of the matched FlowSchema and priority level to the response headers.
 pub(crate) fn add_classification_headers(headers: &mut HeaderMap, mark: &Classification) {
     for (name, uid) in [
         (SCHEMA_HEADER, &mark.schema_uid),
@@ -269,7 +269,7 @@ impl WatchCache for Arc<WaitQueues> {
         events: &[Arc<Event>],
         _: Revision,
     ) -> Result<(), String> {
-        // There are some twenty, and they hardly ever change.
+        // There are about twenty objects and they rarely change, so reload them all.
         if !events.is_empty() {
             self.reload(store)?;
         }

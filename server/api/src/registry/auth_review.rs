@@ -1,4 +1,5 @@
-//! Questions about permissions, and about who asks: answered, never stored.
+//! Authentication and authorization reviews: TokenReview, SubjectAccessReview and their self and local variants. They
+//! are evaluated but never stored.
 
 use serde_json::{Value, json};
 use trireme_model::kinds::{self, Kind};
@@ -77,7 +78,8 @@ fn validate_review(kind: &Kind, review: &Value) -> Result<(), Status> {
     }
 }
 
-/// Whose token it is, if it is good for this server or for one of the audiences that are asked about.
+/// Evaluates a TokenReview. The token must be valid for one of the requested audiences, or for the API server if none
+/// is given.
 async fn review_token(caller: &Caller<'_>, spec: &Value) -> Result<Value, Status> {
     let registry = caller.registry;
     let requested: Vec<&str> = spec["audiences"]
@@ -96,7 +98,7 @@ async fn review_token(caller: &Caller<'_>, spec: &Value) -> Result<Value, Status
         .token_key
         .verify(token, &accepted, clock::now())
     else {
-        // Others' tokens are for this server alone.
+        // Bootstrap and OIDC tokens are valid only for the API server's audience.
         let own = registry.authenticator.token_key.issuer();
         let user = match accepted.contains(&own) {
             true => {
@@ -135,7 +137,7 @@ fn subject(spec: &Value) -> Identity {
         .flatten()
         .filter_map(|group| group.as_str().map(str::to_owned))
         .collect();
-    // Exactly what was asked about: no group is added.
+    // Use exactly the requested user and groups, without adding implicit groups.
     Identity {
         user: user.to_owned(),
         groups,

@@ -1,4 +1,4 @@
-//! ComponentStatus: how the parts of the control plane are, made whenever somebody asks.
+//! ComponentStatus: the health of the control plane components, computed on each request.
 
 use std::net::SocketAddr;
 
@@ -13,10 +13,10 @@ use crate::request::route::Target;
 use crate::storage::document::Document;
 use crate::storage::store::{Freshness, Store};
 
-/// The namespace and the name of the Service of the API itself.
+/// The namespace and name of the API server's own Service.
 const API_NAMESPACE: &str = "default";
 const API_SERVICE: &str = "kubernetes";
-/// Parts of the control plane that every leader runs.
+/// The control plane components that run on the leader.
 const LEADER_COMPONENTS: [&str; 2] = ["controller-manager", "scheduler"];
 
 pub(crate) async fn list(
@@ -50,7 +50,8 @@ fn object(kind: &Kind, name: &str) -> Value {
     json!({"kind": kind.kind(), "apiVersion": kind.api_version(), "metadata": {"name": name}})
 }
 
-/// The scheduler and the controllers, which work where there is a leader, and each server by its name.
+/// Returns the status of the scheduler and controller manager, which are healthy if there is a leader, and of each
+/// server.
 fn components(store: &Store) -> Result<Vec<Value>, Status> {
     let component = |name: &str, error: Option<&str>| {
         let mut component = object(COMPONENT_STATUS, name);
@@ -67,7 +68,7 @@ fn components(store: &Store) -> Result<Vec<Value>, Status> {
         .then_some("the cluster has no leader");
     let parts = LEADER_COMPONENTS.map(|name| component(name, leaderless));
     let mut components = Vec::from(parts);
-    // The leader publishes who answers it.
+    // The leader publishes the servers that it can reach in this EndpointSlice.
     let slice = ENDPOINT_SLICE.key(API_NAMESPACE, API_SERVICE);
     let slice = store.read_value(&slice)?.unwrap_or_default();
     let endpoints = slice["endpoints"].as_array().into_iter().flatten();

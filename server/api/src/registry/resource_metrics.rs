@@ -1,4 +1,4 @@
-//! What nodes and pods use: the kinds of metrics.k8s.io, made whenever somebody asks, of what the nodes' agents count.
+//! Resource metrics API (metrics.k8s.io): node and pod CPU and memory usage, fetched from the node agents on demand.
 
 mod node;
 
@@ -24,29 +24,29 @@ use crate::storage::document::Document;
 use crate::storage::store::{Freshness, Store, Stored};
 use node::{NodeSample, NodeUsage, measure};
 
-/// An answer is given again for so long, a node's silence, too: a dashboard that asks every second costs a node no more
-/// than this.
+/// How long a node's result is cached, including a failure. Limits the load on nodes from clients that poll every
+/// second.
 const CACHE_TTL: Duration = Duration::from_secs(5);
-/// A node that takes longer is left out. The others are asked meanwhile.
+/// Timeout for one node, after which it is omitted from the result. Nodes are queried concurrently.
 const NODE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Counts that are older say too little of what is used now.
+/// Maximum age of a previous sample that is used as the baseline for current usage.
 const MAX_BASELINE_AGE: Duration = Duration::from_secs(60);
-/// Nodes asked at once: each is a connection.
+/// Maximum number of nodes queried concurrently. Each needs a connection.
 const MAX_CONCURRENT_NODES: usize = 64;
 
-/// What nodes said lately. As large as the cluster, less the nodes that nobody has asked about for a minute.
+/// Recent usage by node. A node is evicted after a minute without requests.
 pub(crate) struct ResourceMetrics {
     store: Store,
     egress: Egress,
     nodes: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<NodeCache>>>>,
 }
 
-/// Of one node.
+/// The cached state of one node.
 #[derive(Default)]
 struct NodeCache {
-    /// What the next answer is counted from.
+    /// The previous sample, from which the next rate is computed.
     counts: Option<(Instant, NodeSample)>,
-    /// `None`: nothing, when it was asked.
+    /// The last result and its time. The inner `None` means that the node did not respond.
     result: Option<(Instant, Option<Arc<NodeUsage>>)>,
 }
 
@@ -60,7 +60,7 @@ impl ResourceMetrics {
     }
 
     fn nodes(&self) -> MutexGuard<'_, BTreeMap<String, Arc<tokio::sync::Mutex<NodeCache>>>> {
-        // A panic while holding it leaves the map as it was.
+        // A panic cannot leave the map inconsistent.
         self.nodes
             .lock()
             .unwrap_or_else(|poison| poison.into_inner())
@@ -71,16 +71,16 @@ impl ResourceMetrics {
             let result = cached.result.as_ref();
             result.is_some_and(|(at, _)| at.elapsed() < MAX_BASELINE_AGE)
         };
-        // One that is being asked is locked.
+        // An entry is locked while its node is being queried.
         self.nodes()
             .retain(|_, cached| cached.try_lock().map_or(true, |cached| is_recent(&cached)));
     }
 }
 
-/// What a node and its pods use; `None` where it does not say.
+/// Returns the usage of a node and its pods, or `None` if the node does not respond.
 async fn node_usage(usage: &ResourceMetrics, node: &str) -> Option<Arc<NodeUsage>> {
     let cached = usage.nodes().entry(node.to_owned()).or_default().clone();
-    // Who asks meanwhile gets the same answer.
+    // Concurrent requests wait on this lock and share the result.
     let mut cached = cached.lock().await;
     if let Some((at, result)) = &cached.result
         && at.elapsed() < CACHE_TTL
@@ -142,22 +142,22 @@ pub(crate) async fn get(usage: &ResourceMetrics, target: &Target) -> Result<Docu
     results.pop().ok_or_else(missing)
 }
 
-/// The kind whose objects are measured.
+/// Returns the kind that a metrics kind measures: Node or Pod.
 fn source(kind: &Kind) -> &'static Kind {
     if kind == NODE_METRICS { NODE } else { POD }
 }
 
-/// One object that is asked about.
+/// A node or pod whose metrics are requested.
 struct MetricsQuery {
     node: String,
-    /// Of a pod.
+    /// The pod's UID. `None` for a node.
     uid: Option<String>,
-    /// Without what was measured.
+    /// The metrics object, without the usage fields.
     object: Value,
 }
 
 impl MetricsQuery {
-    /// `None` for what does not run: its node would not know of it.
+    /// Returns `None` for a pod that is not running, because its node has no metrics for it.
     fn of(kind: &Kind, object: &Value) -> Option<MetricsQuery> {
         let mut metadata = json!({
             "name": meta::name(object),
@@ -185,7 +185,7 @@ impl MetricsQuery {
         })
     }
 
-    /// With what its node says.
+    /// Completes the metrics object with the usage that its node reported.
     fn with_usage(self, used: &NodeUsage) -> Option<Value> {
         let mut result = self.object;
         let (until, window) = match &self.uid {
@@ -221,19 +221,19 @@ fn usage(cpu_nano: u64, memory_bytes: u64) -> Value {
     })
 }
 
-/// As Go writes a duration of a second to a minute.
+/// Formats a duration between a second and a minute as Go does.
 fn go_duration(duration: SignedDuration) -> String {
     format!("{}s", duration.as_millis() as f64 / 1000.0)
 }
 
-/// Asks the nodes that run these, each once.
+/// Queries each involved node once and returns the completed metrics objects.
 async fn collect_metrics(
     usage: &ResourceMetrics,
     queries: Vec<MetricsQuery>,
 ) -> Result<Vec<Document>, Status> {
     let mut nodes = Vec::new();
     for name in queries.iter().map(|it| &it.node).collect::<BTreeSet<_>>() {
-        // One that the leader does not hear either is not waited for.
+        // Skip nodes that are not Ready instead of waiting for the timeout.
         if is_ready(&usage.store, name)? {
             nodes.push(name.clone());
         }

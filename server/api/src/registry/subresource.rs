@@ -1,4 +1,4 @@
-//! Subresources that are acts rather than parts of an object.
+//! Action subresources: binding, eviction and token requests.
 
 pub(crate) mod binding;
 pub(crate) mod eviction;
@@ -14,7 +14,7 @@ use crate::request::params::WriteOptions;
 use crate::request::route::Target;
 use crate::storage::document::Document;
 
-/// Takes the body of an act through the stages.
+/// Runs the body of an action through the admission chain.
 async fn admit(
     caller: &Caller<'_>,
     target: &Target,
@@ -25,8 +25,8 @@ async fn admit(
     run_admission(&write, body).await
 }
 
-/// Asks the stages whether somebody may reach into an object: a container, or what a pod or Service serves. `options` is how.
-/// Answers with what there is to say to him.
+/// Runs admission for a CONNECT request, such as exec or proxy, with `options` as its object. Returns the warnings for
+/// the client.
 pub(crate) async fn connect(
     caller: &Caller<'_>,
     target: &Target,
@@ -38,7 +38,8 @@ pub(crate) async fn connect(
     Ok(feedback.into_warnings(target))
 }
 
-/// Nothing but the body itself can make another act of it, so that every decision is made once.
+/// Runs the admission chain on a body. It does not depend on a stored object, so each external plugin is called only
+/// once.
 async fn run_admission(write: &Write<'_>, body: Value) -> Result<(Value, Feedback), Status> {
     let mut attempts = Attempts::begin(write.context).await?;
     loop {
@@ -61,7 +62,7 @@ fn attempt(
     Ok((body, feedback))
 }
 
-/// Answers the Status that says that an act succeeded.
+/// Returns the success Status of an action.
 fn success(target: &Target, feedback: Feedback) -> Outcome {
     let status = json!({ "kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success", "code": 201 });
     outcome(target, status, feedback)

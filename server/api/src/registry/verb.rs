@@ -1,4 +1,4 @@
-//! What can be done with objects. Both transports build these requests.
+//! The API verbs. The REST and gRPC transports both build these requests.
 
 pub(crate) mod attempts;
 pub(crate) mod create;
@@ -27,7 +27,7 @@ use crate::request::{body, offload};
 use crate::storage::document::Document;
 use crate::storage::store::Freshness;
 
-/// On whose behalf a verb runs.
+/// The registry and the identity on whose behalf a verb runs.
 #[derive(Clone, Copy)]
 pub(crate) struct Caller<'a> {
     pub registry: &'a Arc<Registry>,
@@ -46,8 +46,8 @@ impl<'a> Caller<'a> {
         Write::new(context, self.identity, target, operation, options)
     }
 
-    /// To be called before the body of a write is decoded: only an authorized caller may cause that work, and if it can
-    /// be expensive, it does not run on the runtime.
+    /// Authorizes a write and moves it off the runtime if it may be expensive. Must be called before the body is
+    /// decoded, so that only authorized callers can cause that work.
     pub async fn begin_write(
         &self,
         verb: &str,
@@ -56,21 +56,22 @@ impl<'a> Caller<'a> {
     ) -> Result<(), Status> {
         self.authorize(verb, target, None).await?;
         body::offload_if_expensive(body).await;
-        // Controllers write status often, and only expressions that were validated before.
+        // System components are exempt: controllers write status often, and only with expressions that were already
+        // validated.
         if !self.identity.is_system_component() && complexity::has_expressions(&target.kind) {
             offload::leave_runtime().await;
         }
         Ok(())
     }
 
-    /// Asks the authorizer; the selection matters for node agents' lists.
+    /// Authorizes the request. The selectors matter for lists by nodes.
     pub async fn authorize(
         &self,
         verb: &str,
         target: &Target,
         selection: Option<&Selection>,
     ) -> Result<(), Status> {
-        // One object of a collection is asked for by its name, however that is written.
+        // A `metadata.name` field selector is authorized like a request for that name.
         let name = match (target.name.as_str(), selection) {
             ("", Some(selection)) => selection.fields.exact("metadata.name").unwrap_or_default(),
             (name, _) => name,
@@ -80,7 +81,7 @@ impl<'a> Caller<'a> {
             group: target.kind.group(),
             resource: target.kind.plural(),
             subresource: target.subresource_name(),
-            // A namespace is governed by rules inside itself too.
+            // A Namespace object is also covered by the RoleBindings inside it.
             namespace: match target.namespace.as_deref() {
                 None if target.kind == *trireme_model::kinds::NAMESPACE
                     && !target.name.is_empty() =>
@@ -98,7 +99,8 @@ impl<'a> Caller<'a> {
         if decision.is_ok() || self.identity.node().is_none() {
             return decision;
         }
-        // What a node may see follows from its pods, which it may have met on another server first.
+        // A node's access depends on its pods, which it may have seen on a more up-to-date server. Catch up and check
+        // again.
         self.registry
             .store
             .ensure_fresh(Freshness::Linearizable)
@@ -107,12 +109,12 @@ impl<'a> Caller<'a> {
     }
 }
 
-/// What a write answers with.
+/// The result of a write.
 #[derive(Debug)]
 pub(crate) struct Outcome {
     pub document: Document,
     pub warnings: Vec<String>,
-    /// The object was made by this request, or is gone by it.
+    /// True if this request created the object. `deleted` is true if it removed the object.
     pub created: bool,
     pub deleted: bool,
 }
@@ -128,7 +130,7 @@ impl Outcome {
     }
 }
 
-/// Which objects of a collection are meant.
+/// The label and field selectors of a collection request.
 #[derive(Clone, Debug)]
 pub(crate) struct Selection {
     pub labels: LabelSelector,
@@ -153,7 +155,7 @@ impl Selection {
     }
 }
 
-/// Reads a `resourceVersion` parameter; empty and `0` have meanings of their own.
+/// Parses a `resourceVersion` parameter. Returns `None` if it is empty, which has a different meaning from `0`.
 pub(crate) fn parse_version(text: &str) -> Result<Option<u64>, Status> {
     if text.is_empty() {
         return Ok(None);
@@ -165,7 +167,7 @@ pub(crate) fn parse_version(text: &str) -> Result<Option<u64>, Status> {
     })
 }
 
-/// What a `Status` says about the object's own version and uid when they are preconditions.
+/// Checks the UID and resourceVersion preconditions. An empty value is not checked.
 pub(crate) fn check_preconditions(
     kind: &Kind,
     current: &Value,

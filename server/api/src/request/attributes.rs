@@ -2,17 +2,17 @@
 
 use trireme_model::selector::{FieldSelector, LabelSelector};
 
-/// What is asked for.
+/// The verb and the resource or path of a request.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Attributes<'a> {
     pub verb: &'a str,
     pub group: &'a str,
     pub resource: &'a str,
     pub subresource: &'a str,
-    /// `None` at the cluster scope.
+    /// `None` for cluster-scoped requests.
     pub namespace: Option<&'a str>,
     pub name: &'a str,
-    /// Set for paths that are no resources; the fields above except `verb` are empty then.
+    /// Set for non-resource requests. The fields above, except `verb`, are then empty.
     pub path: Option<&'a str>,
     pub field_selector: Option<&'a FieldSelector>,
     pub label_selector: Option<&'a LabelSelector>,

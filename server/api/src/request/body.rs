@@ -11,13 +11,13 @@ use crate::request::offload;
 const PROTOBUF: &str = "application/vnd.kubernetes.protobuf";
 const ACCEPTED: &[&str] = &["application/json", "application/yaml", PROTOBUF];
 
-/// What objects of a definition come as: no protobuf type describes them.
+/// The media types accepted for custom resources, which have no protobuf encoding.
 const CUSTOM_RESOURCE_TYPES: &[&str] = &["application/json", "application/yaml"];
 
-/// A decoded body, not yet checked against its kind.
+/// A decoded body that has not been checked against its kind's schema yet.
 pub(crate) struct Decoded {
     pub object: Value,
-    /// What is wrong with the text itself under strict validation, such as a key given twice.
+    /// Parse findings that strict field validation reports, such as duplicate keys.
     pub duplicates: Vec<String>,
 }
 
@@ -28,7 +28,7 @@ impl Decoded {
     }
 }
 
-/// Leaves the runtime before decoding a body that is large, or that may have YAML aliases, which can make it large.
+/// Moves the request off the runtime if the body is large, or may contain YAML aliases that expand to a large object.
 pub(crate) async fn offload_if_expensive(body: &[u8]) {
     let may_have_aliases =
         || !protobuf::is_envelope(body) && body.contains(&b'*') && body.contains(&b'&');
@@ -37,7 +37,7 @@ pub(crate) async fn offload_if_expensive(body: &[u8]) {
     }
 }
 
-/// The media type without its parameters, in lower case; JSON where there is none.
+/// Returns the lower-case media type without parameters. Defaults to JSON.
 pub(crate) fn media_type(headers: &HeaderMap) -> String {
     let text = headers
         .get(header::CONTENT_TYPE)
@@ -56,7 +56,7 @@ pub(crate) fn media_type(headers: &HeaderMap) -> String {
     }
 }
 
-/// The body of a request that writes an object of this kind.
+/// Decodes the body of a write, accepting only the media types that the kind supports.
 pub(crate) fn decode_for_kind(
     kind: &Kind,
     headers: &HeaderMap,

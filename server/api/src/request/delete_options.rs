@@ -23,7 +23,7 @@ pub(crate) struct DeleteOptions {
 }
 
 impl DeleteOptions {
-    /// From a DeleteOptions object (or null) and query parameters, which Kubernetes takes only without a body.
+    /// Parses a DeleteOptions body. As in Kubernetes, the query parameters are used only if the body is null.
     pub fn parse(body: &Value, params: &params::Params) -> Result<DeleteOptions, Status> {
         let mut options = DeleteOptions::default();
         let field = |name: &str| body.get(name).filter(|value| !value.is_null());
@@ -83,12 +83,12 @@ impl DeleteOptions {
             }
         }
         options.dry_run |= params::dry_run("DeleteOptions", params.all("dryRun"))?;
-        // Clients say -1 for "at once, but properly".
+        // A negative grace period means the shortest graceful deletion, one second.
         options.grace_seconds = options.grace_seconds.map(|it| if it < 0 { 1 } else { it });
         Ok(options)
     }
 
-    /// Kubernetes' form, without what every request's options have.
+    /// Returns the options as a DeleteOptions object, without the fields common to all request options.
     pub fn to_value(&self) -> Value {
         let mut value = json!({ "kind": "DeleteOptions" });
         if let Some(seconds) = self.grace_seconds {

@@ -1,4 +1,4 @@
-//! Errors that only the API makes, in Kubernetes' words; the rest are [`Status`]'s own constructors.
+//! Errors specific to the API server, with Kubernetes' messages. [`Status`] has constructors for the rest.
 
 use serde_json::{Value, json};
 use trireme_model::kinds::NAMESPACE;
@@ -6,15 +6,14 @@ use trireme_model::status::Status;
 
 use crate::request::identity::Identity;
 
-/// Seconds after which a client may try again while the cluster has no leader: elections take
-/// well under a second.
+/// `Retry-After` while the cluster has no leader. Elections take well under a second.
 pub const RETRY_AFTER_SECONDS: u32 = 1;
 
 pub fn namespace_not_found(name: &str) -> Status {
     Status::not_found(NAMESPACE, name)
 }
 
-/// RBAC refuses the request.
+/// Returns the 403 error for a resource request that authorization denied.
 pub fn forbidden_resource(
     identity: &Identity,
     verb: &str,
@@ -74,12 +73,12 @@ pub fn too_large(limit_bytes: usize) -> Status {
     )
 }
 
-/// The cluster cannot answer now; trying again later is right.
+/// Returns a 503 error for a temporary condition. The client should retry.
 pub fn unavailable(message: impl Into<String>) -> Status {
     Status::new(503, "ServiceUnavailable", message, retry_after())
 }
 
-/// The caller has seen a newer state than this server has.
+/// Returns the error for a resourceVersion that this server has not reached yet.
 pub fn version_too_large(wanted: u64, have: u64) -> Status {
     Status::new(
         504,

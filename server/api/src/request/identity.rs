@@ -1,10 +1,10 @@
-//! Who asks.
+//! The authenticated identity of a request, and well-known user and group names.
 
 use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-/// Members pass every authorization, as in Kubernetes: the way in when RBAC itself is broken.
+/// Members of this group bypass authorization, as in Kubernetes. It provides access when RBAC is misconfigured.
 pub const MASTERS: &str = "system:masters";
 pub const AUTHENTICATED: &str = "system:authenticated";
 pub const UNAUTHENTICATED: &str = "system:unauthenticated";
@@ -48,7 +48,7 @@ impl Identity {
         }
     }
 
-    /// The server itself, for what it writes at bootstrap.
+    /// Returns the API server's own identity, used for bootstrap writes.
     pub fn server() -> Self {
         Identity::new("system:apiserver", [MASTERS])
     }
@@ -61,7 +61,7 @@ impl Identity {
         self.in_group(MASTERS)
     }
 
-    /// Who keeps the cluster going: its servers with their controllers, and its nodes.
+    /// Returns true for system components: the servers with their controllers, and the nodes.
     pub(crate) fn is_system_component(&self) -> bool {
         let server = self.user == "system:apiserver" || self.user.starts_with("system:server:");
         self.node().is_some() || server && self.is_master()
@@ -71,7 +71,7 @@ impl Identity {
         self.groups.iter().any(|one| one == group)
     }
 
-    /// The node's name, for a node agent.
+    /// Returns the node name if this is a node's identity.
     pub fn node(&self) -> Option<&str> {
         if !self.in_group(NODES) {
             return None;
@@ -81,7 +81,7 @@ impl Identity {
             .filter(|name| !name.is_empty())
     }
 
-    /// Namespace and name, for a service account.
+    /// Returns the namespace and name if this is a service account.
     pub fn service_account(&self) -> Option<(&str, &str)> {
         self.user
             .strip_prefix(SERVICE_ACCOUNT_PREFIX)?
@@ -101,7 +101,7 @@ impl Identity {
     }
 }
 
-/// Who somebody is, as Kubernetes writes it.
+/// Returns the identity as a Kubernetes `UserInfo` object.
 pub(crate) fn user_info(identity: &Identity) -> Value {
     let mut info = json!({ "username": identity.user, "groups": identity.groups });
     if !identity.uid.is_empty() {

@@ -1,8 +1,9 @@
 //! Moves expensive requests off the async runtime, which also runs Raft, leases and health checks.
 //!
-//! A request starts on the runtime, so a small one pays nothing. Before work whose cost depends on the client's input,
-//! it calls [`leave_runtime`]; from then on each poll of its future runs on an [`Executor`]. A request that waits (for
-//! a commit, a webhook or a seat) holds no thread. Without an executor, as in the simulator, nothing moves.
+//! A request starts on the runtime, so small ones have no overhead. Before work whose cost depends on the client's
+//! input, it calls [`leave_runtime`]; from then on each poll of its future runs on an [`Executor`]. A request that
+//! waits (for a commit, a webhook or a seat) holds no thread. Without an executor, as in the simulator, all requests
+//! stay on the runtime.
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -13,11 +14,12 @@ use std::task::{Context, Poll, Wake, Waker};
 use futures_util::future::BoxFuture;
 use tokio::sync::{Notify, Semaphore, oneshot};
 
-/// Bodies and stored objects from this size on leave the runtime. Below it a request takes milliseconds whatever its
-/// shape, and ordinary pods, leases and nodes avoid the thread switches.
+/// Minimum size of a body or stored object that moves a request off the runtime. Smaller ones take milliseconds
+/// regardless of content, so ordinary pods, leases and nodes avoid the thread switches.
 pub(crate) const MIN_BYTES: usize = 32 * 1024;
 
-/// Polls that run at once. This bounds their CPU and memory; with two, one slow poll does not hold up all others.
+/// Maximum number of concurrent polls on the executor, which bounds their CPU and memory. With two, one slow poll does
+/// not block all others.
 const MAX_PARALLEL_POLLS: usize = 2;
 
 /// Runs CPU-bound work on another thread, within the context of the caller's tokio runtime.
@@ -25,7 +27,7 @@ pub trait Executor: Send + Sync {
     fn execute(&self, work: Box<dyn FnOnce() + Send>);
 }
 
-/// Tokio's pool of blocking threads.
+/// An executor backed by Tokio's blocking thread pool.
 pub struct BlockingPool;
 
 impl Executor for BlockingPool {
@@ -119,7 +121,7 @@ impl Offload {
             self.executor.execute(Box::new(move || {
                 let mut context = Context::from_waker(&waker);
                 let polled = catch_unwind(AssertUnwindSafe(|| request.as_mut().poll(&mut context)));
-                // If the client has gone, this drops the request.
+                // If the client has disconnected, this drops the request.
                 drop(sender.send((request, polled)));
                 drop(permit);
             }));

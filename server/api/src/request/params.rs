@@ -1,4 +1,4 @@
-//! Query parameters.
+//! Query parameter parsing and write options.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,7 @@ impl Params {
         Params(map)
     }
 
-    /// The first value, or the empty text.
+    /// Returns the parameter's first value, or an empty string.
     pub fn text(&self, name: &str) -> &str {
         self.0
             .get(name)
@@ -35,7 +35,7 @@ impl Params {
         self.0.contains_key(name)
     }
 
-    /// As Kubernetes reads query booleans: present and neither `false` nor `0` is true.
+    /// Returns a boolean parameter. As in Kubernetes, any value other than `false` or `0` is true.
     pub fn flag(&self, name: &str) -> bool {
         self.optional_flag(name).unwrap_or(false)
     }
@@ -62,13 +62,13 @@ impl Params {
     }
 }
 
-/// How a write is to be carried out.
+/// The options of a create, update or patch request.
 #[derive(Clone, Debug)]
 pub(crate) struct WriteOptions {
     pub dry_run: bool,
     pub field_manager: String,
     pub validation: FieldValidation,
-    /// Server-side apply only.
+    /// Overrides field ownership conflicts. Used only by server-side apply.
     pub force: bool,
 }
 
@@ -83,12 +83,12 @@ impl Default for WriteOptions {
     }
 }
 
-/// Longest field manager, as Kubernetes limits it.
+/// Maximum length of a field manager name, as in Kubernetes.
 const MAX_FIELD_MANAGER_BYTES: usize = 128;
 
 impl WriteOptions {
-    /// `kind` is what Kubernetes calls the options (`CreateOptions`, …). `agent` is the client's User-Agent: its
-    /// first word names the manager where nothing else does.
+    /// Parses the options from query parameters. `kind` is the options' kind for error messages, such as
+    /// `CreateOptions`. The field manager defaults to the product name in `agent`, the client's User-Agent.
     pub fn parse(params: &Params, kind: &str, agent: &str) -> Result<WriteOptions, Status> {
         let validation = FieldValidation::parse(params.text("fieldValidation"))?;
         let manager = params.text("fieldManager");

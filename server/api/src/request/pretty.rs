@@ -1,5 +1,4 @@
-//! JSON in lines, for people who look at it with curl or a browser: as kube-apiserver does where the client is one of
-//! those, or asks with `?pretty=true`.
+//! JSON pretty-printing. As in kube-apiserver, it applies to curl, Wget and browsers, or with `?pretty=true`.
 
 use bytes::Bytes;
 use http::{Request, Response, header};
@@ -12,7 +11,7 @@ use crate::request::respond::{self, Body};
 const PRETTY_USER_AGENTS: [&str; 3] = ["curl", "Wget", "Mozilla/5.0"];
 const INDENT: &[u8] = b"  ";
 
-/// Marks an answer that is someone else's, to be passed on as it is.
+/// Marks a proxied response, which must be forwarded unchanged.
 #[derive(Clone, Copy)]
 pub(crate) struct Verbatim;
 
@@ -28,7 +27,7 @@ pub(crate) fn is_wanted(request: &Request<Bytes>) -> bool {
         .any(|viewer| agent.starts_with(viewer.as_bytes()))
 }
 
-/// Puts a document into lines. Streams, and documents that clients keep by their tag, stay as they are.
+/// Indents a JSON response. Streams, proxied responses and documents with an ETag are left unchanged.
 pub(crate) async fn pretty_print(response: Response<Body>) -> Response<Body> {
     let headers = response.headers();
     let json = headers
@@ -42,13 +41,13 @@ pub(crate) async fn pretty_print(response: Response<Body>) -> Response<Body> {
     let (head, body) = response.into_parts();
     let body = match body.collect().await {
         Ok(body) => respond::full(indent(&body.to_bytes())),
-        // Bodies that are whole already have no way to fail.
+        // Collecting an in-memory body cannot fail.
         Err(_) => respond::empty(),
     };
     Response::from_parts(head, body)
 }
 
-/// Breaks lines as Go's `json.Indent`; the order of fields stays.
+/// Indents JSON like Go's `json.Indent`, preserving field order.
 fn indent(json: &[u8]) -> Vec<u8> {
     let mut lines = Vec::with_capacity(json.len() * 2);
     let mut depth = 0usize;

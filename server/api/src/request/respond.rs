@@ -1,4 +1,4 @@
-//! From results to HTTP responses: what the client accepts, and how it is written.
+//! Content negotiation and HTTP response encoding.
 
 pub(crate) mod field_order;
 
@@ -10,25 +10,26 @@ use http_body_util::{BodyExt, Full};
 use trireme_model::status::Status;
 use trireme_model::{Value, protobuf};
 
-/// An error while a body is written ends the connection; clients see a cut body.
+/// An error while streaming a body. It closes the connection, so the client sees a truncated body.
 pub type BodyError = Box<dyn std::error::Error + Send + Sync>;
-/// Every response body of this crate.
+/// The body type of all responses of this crate.
 pub type Body = http_body_util::combinators::UnsyncBoxBody<Bytes, BodyError>;
 
-/// Longest text of one warning header, as kube-apiserver truncates.
+/// Maximum length of one Warning header. Longer ones are truncated, as in kube-apiserver.
 pub(crate) const MAX_WARNING_BYTES: usize = 256;
-/// Most warnings in one response: together they stay under common header limits.
+/// Maximum number of warnings per response, which keeps them within common header size limits.
 pub(crate) const MAX_WARNINGS: usize = 16;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Encoding {
     Json,
     Yaml,
-    /// For who takes nothing else: what the newest fields have no number for is not in it.
+    /// Used only if the client accepts nothing else, because the newest fields have no protobuf field number here and
+    /// are omitted.
     Protobuf,
 }
 
-/// What the client wants to see of an object.
+/// The representation of an object that the client requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Shape {
     Whole,
@@ -41,11 +42,11 @@ pub(crate) enum Shape {
 pub(crate) struct Accepted {
     pub encoding: Encoding,
     pub shape: Shape,
-    /// The shape is to be called `meta.k8s.io/v1beta1`.
+    /// True if the client requested the shape as `meta.k8s.io/v1beta1`.
     pub beta: bool,
 }
 
-/// One media type of an Accept header with its parameters, in order of preference.
+/// One media range of an Accept header, with its parameters and quality.
 pub(crate) struct MediaRange<'a> {
     pub media_type: &'a str,
     parameters: Vec<(&'a str, &'a str)>,
@@ -61,7 +62,7 @@ impl MediaRange<'_> {
     }
 }
 
-/// The Accept header's media types, best first. No header accepts anything.
+/// Parses the Accept header, most preferred first. A missing header accepts anything.
 pub(crate) fn media_ranges(headers: &HeaderMap) -> Vec<MediaRange<'_>> {
     let text = headers
         .get(header::ACCEPT)
@@ -87,17 +88,17 @@ pub(crate) fn media_ranges(headers: &HeaderMap) -> Vec<MediaRange<'_>> {
         })
         .filter(|range| range.quality_permille > 0)
         .collect();
-    // Stable: equal qualities keep the client's order.
+    // The sort is stable, so equal qualities keep the client's order.
     ranges.sort_by_key(|range| std::cmp::Reverse(range.quality_permille));
     ranges
 }
 
-/// Chooses the first form that we can write.
+/// Selects the client's most preferred encoding and shape that the server supports.
 pub(crate) fn negotiate(headers: &HeaderMap) -> Result<Accepted, Status> {
     choose(headers, true)
 }
 
-/// The same for what has no rows.
+/// Selects the encoding for a response that cannot be rendered as a Table or as metadata only.
 pub(crate) fn negotiate_whole(headers: &HeaderMap) -> Result<Accepted, Status> {
     choose(headers, false)
 }
@@ -169,7 +170,7 @@ pub(crate) fn text(code: StatusCode, body: impl Into<String>) -> Response<Body> 
     bytes(code, "text/plain; charset=utf-8", body.into())
 }
 
-/// A JSON document that is already written, in the client's encoding.
+/// Builds a response from serialized JSON, transcoded to the client's encoding.
 pub(crate) fn document(encoding: Encoding, code: StatusCode, json: Vec<u8>) -> Response<Body> {
     match encoding {
         Encoding::Json => bytes(code, "application/json", json),
@@ -193,7 +194,7 @@ pub(crate) fn document(encoding: Encoding, code: StatusCode, json: Vec<u8>) -> R
                 .and_then(|value| protobuf::encode(&value).map_err(|error| error.to_string()))
             {
                 Ok(message) => bytes(code, protobuf::MEDIA_TYPE, message),
-                // Such as a custom resource.
+                // Custom resources, for example, have no protobuf encoding.
                 Err(error) => {
                     tracing::debug!(error, "failed to encode the response as protobuf");
                     failure(&not_acceptable())
@@ -207,11 +208,11 @@ pub(crate) fn value(encoding: Encoding, code: StatusCode, value: &Value) -> Resp
     document(encoding, code, value.to_string().into_bytes())
 }
 
-/// An error: always a Status in JSON.
+/// Builds an error response, which is always a JSON Status.
 pub(crate) fn failure(status: &Status) -> Response<Body> {
     let code = StatusCode::from_u16(status.code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     let mut object = status.to_value();
-    // The token with which an expired list may go on is list metadata.
+    // The continue token of an expired list belongs in the Status's list metadata.
     if let Some(token) = object
         .get_mut("details")
         .and_then(Value::as_object_mut)

@@ -1,4 +1,4 @@
-//! What a path means.
+//! Routing: parses a request path into a resource target or a non-resource route.
 
 mod request_info;
 
@@ -8,13 +8,13 @@ use percent_encoding::percent_decode_str;
 use trireme_model::kinds::{Kind, Kinds, Subresource};
 use trireme_model::status::Status;
 
-/// One object, or a collection, of one kind.
+/// The object or collection that a request addresses.
 #[derive(Clone, Debug)]
 pub(crate) struct Target {
     pub kind: Kind,
     /// `None` for cluster-scoped kinds and for collections across all namespaces.
     pub namespace: Option<String>,
-    /// Empty for a collection.
+    /// The object name. Empty for a collection.
     pub name: String,
     pub subresource: Option<&'static Subresource>,
 }
@@ -29,7 +29,7 @@ impl Target {
         }
     }
 
-    /// Checks names that did not come by a path.
+    /// Resolves and validates a target from its components.
     pub fn build(
         kinds: &Kinds,
         group: &str,
@@ -59,7 +59,7 @@ impl Target {
         })
     }
 
-    /// Empty for cluster-scoped kinds.
+    /// Returns the namespace, or an empty string if there is none.
     pub fn namespace(&self) -> &str {
         self.namespace.as_deref().unwrap_or("")
     }
@@ -75,13 +75,13 @@ impl Target {
 
 #[derive(Debug)]
 pub(crate) enum Route {
-    /// `/healthz`, `/livez`, `/readyz` and their parts.
+    /// `/healthz`, `/livez`, `/readyz` and their subpaths.
     Health {
         ready: bool,
     },
     Version,
     Metrics,
-    /// `/`: every path there is.
+    /// `/`, which lists the served paths.
     Index,
     /// `/api`
     CoreVersions,
@@ -107,7 +107,7 @@ pub(crate) enum Route {
     },
 }
 
-/// `/` cannot be part of a name, nor can `.` and `..` be one.
+/// Rejects a name or namespace that contains `/`, or is `.` or `..`.
 pub(crate) fn check_segment(segment: &str) -> Result<(), Status> {
     if segment.contains('/') || segment == "." || segment == ".." {
         return Err(Status::bad_request(format!(
@@ -117,7 +117,7 @@ pub(crate) fn check_segment(segment: &str) -> Result<(), Status> {
     Ok(())
 }
 
-/// What stands between the slashes of a path, decoded.
+/// Splits a path into percent-decoded segments.
 pub(crate) fn segments(path: &str) -> Result<Vec<String>, Status> {
     path.split('/')
         .filter(|segment| !segment.is_empty())
@@ -161,7 +161,7 @@ pub(crate) fn parse(kinds: &Kinds, path: &str) -> Result<Route, Status> {
     }
 }
 
-/// Group, version and resource of a path, whether there are such; what it does not say is empty.
+/// Returns the group, version and resource of an API path, whether or not they are served. Missing parts are empty.
 fn group_version_resource(path: &str) -> Option<(&str, &str, &str)> {
     let mut segments = path.split('/').filter(|segment| !segment.is_empty());
     let group = match segments.next()? {
@@ -178,13 +178,13 @@ fn group_version_resource(path: &str) -> Option<(&str, &str, &str)> {
     Some((group, version, plural))
 }
 
-/// Group and resource of a path that names no kind of the table.
+/// Returns the group and resource of an unmatched path, if a CRD could define them.
 pub(crate) fn crd_candidate(path: &str) -> Option<(&str, &str)> {
     let (group, _, plural) = group_version_resource(path)?;
     (!group.is_empty() && !plural.is_empty()).then_some((group, plural))
 }
 
-/// The refusal of a path that leads nowhere: with what serves the purpose, where that is known.
+/// Returns the 404 error for an unserved path, with a hint about the alternative if one is known.
 pub(crate) fn not_found(kinds: &Kinds, path: &str) -> Status {
     let hint = group_version_resource(path).and_then(|(group, version, plural)| {
         trireme_model::kinds::alternative_for(kinds, group, version, plural)
@@ -193,18 +193,18 @@ pub(crate) fn not_found(kinds: &Kinds, path: &str) -> Status {
 }
 
 fn resource(kinds: &Kinds, group: &str, version: &str, rest: &[&str]) -> Result<Route, Status> {
-    // The older form of a watch: a path prefix instead of a parameter.
+    // Legacy watches use a path prefix instead of a query parameter.
     let (watch, rest) = match rest {
         ["watch", rest @ ..] if !rest.is_empty() => (true, rest),
         rest => (false, rest),
     };
     let (namespace, plural, name, subresource) = match rest {
-        // Parts of a namespace itself come before resources of that name.
+        // Namespace subresources take precedence over namespaced resources of the same name.
         ["namespaces", name, part @ ("status" | "finalize")] => ("", "namespaces", *name, *part),
         ["namespaces", namespace, plural] => (*namespace, *plural, "", ""),
         ["namespaces", namespace, plural, name] => (*namespace, *plural, *name, ""),
         ["namespaces", namespace, plural, name, part] => (*namespace, *plural, *name, *part),
-        // What follows is for whoever is behind the proxy.
+        // The rest of the path is forwarded to the backend.
         ["namespaces", namespace, plural, name, "proxy", ..] => {
             (*namespace, *plural, *name, "proxy")
         }
@@ -215,7 +215,7 @@ fn resource(kinds: &Kinds, group: &str, version: &str, rest: &[&str]) -> Result<
         _ => return Err(Status::path_not_found()),
     };
     let target = Target::build(kinds, group, version, plural, namespace, name, subresource)?;
-    // A namespaced object needs its namespace, and a cluster-scoped one has none.
+    // A namespaced object requires a namespace, and a cluster-scoped one must not have one.
     let misplaced = if target.kind.is_namespaced() {
         namespace.is_empty() && !name.is_empty()
     } else {

@@ -1,4 +1,4 @@
-//! The API of one server: its configuration, caches and entry points.
+//! The [`Api`] type: wires the layers together and exposes the crate's entry points.
 
 use std::sync::{Arc, OnceLock};
 
@@ -36,7 +36,7 @@ use crate::request::respond::Body;
 use crate::storage::crd::CrdCache;
 use crate::storage::store::Store;
 
-/// Kubernetes' REST API and its gRPC form over one replica. Shared by every connection.
+/// The API server on one replica, serving REST and gRPC. Shared by all connections.
 pub struct Api {
     pub(super) handler: Arc<Handler>,
     pub(super) extra_grpc: GrpcServices,
@@ -48,12 +48,13 @@ pub struct Api {
 }
 
 impl Api {
-    /// Builds the API and starts the tasks that keep the table of kinds, the RBAC rules and the flow schemas current; needs a tokio runtime.
+    /// Builds the API server and starts the watches on CRDs, RBAC and flow control configuration. Requires a Tokio
+    /// runtime.
     pub fn new(config: ApiConfig) -> Result<Arc<Api>, ConfigError> {
         Api::with_admission_plugins(config, ExternalPlugins::default())
     }
 
-    /// An API whose writes pass these stages too.
+    /// Builds an API server with additional external admission plugins.
     pub fn with_admission_plugins(
         config: ApiConfig,
         plugins: ExternalPlugins,
@@ -136,36 +137,35 @@ impl Api {
         &self.registry().authorizer
     }
 
-    /// Notes requests from now on; to be said once.
+    /// Enables audit logging. Only the first call has an effect.
     pub fn enable_audit(&self, audit: Arc<Audit>) {
         self.handler.auditor.enable(audit);
     }
 
-    /// Runs expensive requests on `executor` from now on, instead of on the runtime. Only the first call counts.
+    /// Runs expensive requests on `executor` instead of the runtime. Only the first call has an effect.
     pub fn offload_to(&self, executor: Arc<dyn Executor>) {
         self.offload.set(Offload::new(executor)).ok();
     }
 
-    /// The table of what is served now.
+    /// Returns the kinds that are currently served.
     pub fn kinds(&self) -> Arc<Kinds> {
         self.registry().crds.kinds()
     }
 
-    /// The table from now on, and each that replaces it.
+    /// Subscribes to changes of the served kinds.
     pub fn subscribe_kinds(&self) -> watch::Receiver<Arc<Kinds>> {
         self.registry().crds.subscribe()
     }
 
-    /// Serves these kinds from now on, until a definition changes. Requests under way go on with the table that they began
-    /// with.
+    /// Replaces the served kinds until the next CRD change. In-flight requests keep the set that they started with.
     pub fn serve_kinds(&self, kinds: Arc<Kinds>) {
         self.registry().crds.set_kinds(kinds);
     }
 
-    /// Believes others about who users are, from the next request on: `file` is an AuthenticationConfiguration.
+    /// Applies an AuthenticationConfiguration, given as the file's content, to subsequent requests.
     ///
     /// # Errors
-    /// What is wrong with it, by field. Nothing changes then.
+    /// Returns the invalid fields. The previous configuration then stays in effect.
     pub fn set_authentication_config(
         &self,
         file: &str,
@@ -176,8 +176,8 @@ impl Api {
             .set_authentication_config(file)
     }
 
-    /// Answers one request without a socket. `identity` is `None` for an anonymous caller; a bearer
-    /// token in the request is honoured then.
+    /// Handles one request in-process. If `identity` is `None`, the request authenticates with its bearer token or is
+    /// anonymous.
     pub fn handle(
         self: &Arc<Self>,
         identity: Option<Identity>,
@@ -186,22 +186,21 @@ impl Api {
         Box::pin(rest::handle(&self.handler, identity, request))
     }
 
-    /// Creates what every cluster has from its first moment: namespaces, roles, bindings, the default storage class and
-    /// the `kubernetes` Service. What exists stays as it is. The leader calls it.
+    /// Creates the missing bootstrap objects: namespaces, roles, bindings, the default StorageClass and the
+    /// `kubernetes` Service. Existing objects are kept. Called by the leader.
     pub fn ensure_bootstrap(
         self: &Arc<Self>,
     ) -> BoxFuture<'_, Result<(), trireme_model::status::Status>> {
         Box::pin(bootstrap::ensure(self.registry(), &self.bootstrap))
     }
 
-    /// Whether the `kubernetes` Service or its endpoints were deleted: pods find the servers by them.
+    /// Returns true if the `kubernetes` Service or its endpoints, which pods use to reach the servers, were deleted.
     pub fn is_api_service_missing(&self) -> bool {
         bootstrap::is_api_service_missing(&self.registry().store)
     }
 
-    /// Keeps the APIServices true until `ended`: one for each group that is served, and in each whether somebody answers.
-    /// Aggregated servers are told whom to believe, and that clients have their certificates from `client_authority`, a PEM.
-    /// The leader calls it.
+    /// Runs the APIService controller until `cancel` is cancelled. It registers local groups, checks availability, and
+    /// publishes the front-proxy CA and `client_ca` (PEM) to extension API servers. Called by the leader.
     pub fn run_api_service_controller<'a>(
         self: &'a Arc<Self>,
         client_ca: &'a str,
@@ -213,8 +212,8 @@ impl Api {
         })
     }
 
-    /// Asks the server that an APIService names for a group, such as an adapter for metrics, on behalf of the cluster itself.
-    /// `path` is what follows the group's version. `None`: nobody serves the group.
+    /// Fetches a path from the extension API server of a group, such as a metrics adapter, using the cluster's own
+    /// identity. `path` is relative to the group version. Returns `None` if the group is not aggregated.
     pub fn fetch_from_group<'a>(
         &'a self,
         group: &'a str,
@@ -235,7 +234,7 @@ impl Api {
         self.mesh_jwks.fetch_document(url)
     }
 
-    /// Sets the endpoints of the `kubernetes` Service to these servers' API addresses.
+    /// Sets the endpoints of the `kubernetes` Service to the given server addresses.
     pub fn publish_servers<'a>(
         self: &'a Arc<Self>,
         addresses: &'a [std::net::SocketAddr],
@@ -248,7 +247,7 @@ impl Api {
     }
 }
 
-/// The objects that [`Api::ensure_bootstrap`] creates.
+/// Returns the objects that [`Api::ensure_bootstrap`] creates.
 pub fn bootstrap_objects() -> Vec<Value> {
     bootstrap::objects()
 }

@@ -10,27 +10,27 @@ use trireme_raft::Replica;
 use crate::config::Limits;
 use crate::endpoints::grpc::GrpcServices;
 
-/// Everything the API needs from the server that runs it.
+/// The configuration and dependencies that the server process provides to the API.
 pub struct ApiConfig {
     pub replica: Arc<Replica>,
-    /// Addresses for Services, such as `10.43.0.0/16`.
+    /// The Service CIDR, such as `10.43.0.0/16`, or two comma-separated CIDRs for dual-stack.
     pub service_cidr: String,
     pub node_port_range: RangeInclusive<u16>,
-    /// Such as `cluster.local`.
+    /// The cluster's DNS domain, such as `cluster.local`.
     pub cluster_domain: String,
-    /// With which this server calls node agents (log, exec, attach, port-forward).
+    /// The TLS configuration for connecting to node agents (log, exec, attach, port-forward).
     pub node_tls: Arc<rustls::ClientConfig>,
-    /// PKCS#8 private key (P-256) with which every server signs service account tokens.
+    /// The PKCS#8 P-256 private key that signs service account tokens. All servers share it.
     pub service_account_key_pem: String,
-    /// Where clients inside the cluster reach the servers: the endpoints of Service `kubernetes`.
+    /// The servers' addresses for in-cluster clients, published as the endpoints of the `kubernetes` Service.
     pub server_addresses: Vec<SocketAddr>,
-    /// Whether every cluster has the mesh's ingress and egress gateway in `istio-system`.
+    /// Whether to create the mesh's ingress and egress gateways in `istio-system`.
     pub mesh_gateways: bool,
-    /// More gRPC services on the same port, such as `trireme.v1.Cluster`.
+    /// Additional gRPC services on the same port, such as `trireme.v1.Cluster`.
     pub extra_grpc: GrpcServices,
-    /// gRPC methods that need no identity, such as `/trireme.v1.Cluster/Join`.
+    /// gRPC methods that allow anonymous calls, such as `/trireme.v1.Cluster/Join`.
     pub open_grpc_methods: Vec<String>,
-    /// Who is known by his certificate, where TLS lets others through, too.
+    /// Verifies client certificates after the handshake, if the TLS layer also admits untrusted ones.
     pub client_verifier: Option<Arc<OptionalClientAuth>>,
     pub limits: Limits,
 }

@@ -22,7 +22,7 @@ pub enum Permission<'a> {
     ServerStatus,
     AddServer,
     RemoveServer,
-    /// Reading a server's unfiltered share of the dashboard's data, as the other servers do for their users.
+    /// Reading a server's unfiltered dashboard data, which the other servers do on behalf of their users.
     ProxyDashboard,
     /// A backup contains every Secret, so this is a write verb.
     Backup,
@@ -30,7 +30,7 @@ pub enum Permission<'a> {
     RotateEncryptionKey,
     RotateCa,
     MeshStatus,
-    /// Explaining the requests of the workloads in one namespace.
+    /// Explaining how the requests of workloads in one namespace are routed.
     ExplainRoute {
         namespace: &'a str,
     },

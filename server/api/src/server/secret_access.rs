@@ -1,4 +1,4 @@
-//! RBAC for Secrets that leave the server by another way than the API: the xDS server sends certificates to proxies.
+//! RBAC checks for Secrets that are served outside the API, such as certificates that the xDS server sends to proxies.
 
 use futures_util::future::BoxFuture;
 use trireme_state::Revision;
@@ -8,7 +8,7 @@ use crate::request::identity::Identity;
 use crate::server::api::Api;
 
 impl Api {
-    /// Returns whether `identity` may `get` a Secret now.
+    /// Returns true if `identity` is currently authorized to `get` the Secret.
     pub fn may_get_secret(&self, identity: &Identity, namespace: &str, name: &str) -> bool {
         let attributes = Attributes {
             verb: "get",
@@ -20,7 +20,7 @@ impl Api {
         self.authorizer().decide(identity, &attributes).allowed
     }
 
-    /// Waits, for a second at most, until [`Api::may_get_secret`] reflects the roles and bindings at `revision`.
+    /// Waits up to one second until [`Api::may_get_secret`] reflects the roles and bindings at `revision`.
     pub fn wait_for_rbac(&self, revision: Revision) -> BoxFuture<'_, ()> {
         Box::pin(self.authorizer().wait_for_revision(revision))
     }

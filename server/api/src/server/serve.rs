@@ -1,4 +1,5 @@
-//! One port for REST (HTTP/1.1, HTTP/2) and gRPC, over TLS with optional client certificates.
+//! The secure serving loop: REST (HTTP/1.1, HTTP/2) and gRPC on one TLS port, with optional client certificates and
+//! graceful shutdown.
 
 mod browser;
 mod dashboard;
@@ -36,21 +37,21 @@ use crate::request::respond::{self, Body};
 use crate::server::api::Api;
 use failover::Failover;
 
-/// Pause after `accept` failed, usually for want of file descriptors: enough for some to be freed,
-/// short enough not to be noticed.
+/// Backoff after `accept` fails, usually because file descriptors are exhausted. Long enough for some to be freed, and
+/// short enough to go unnoticed.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
-/// HTTP/2 pings: a client whose machine has died is noticed within twice this.
+/// Interval and timeout of HTTP/2 pings. A dead client is detected within twice this time.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// The HTTP/2 stream window, as in kube-apiserver: the most that is buffered for a request whose handler is not reading.
 const STREAM_WINDOW_BYTES: u32 = 256 * 1024;
 /// The largest window that HTTP/2 allows (RFC 9113 §6.9.1).
 const MAX_WINDOW_BYTES: u32 = (1 << 31) - 1;
-/// What is read on of a body that is too large, and dropped: a client that is still sending when its stream is reset
-/// may see the reset instead of the answer. Beyond five times the limit it is not worth it.
+/// How much of an oversized body is read and discarded. A client that is still sending when its stream is reset may see
+/// the reset instead of the 413 response. Draining more than five times the size limit is not worth it.
 const MAX_DISCARD_BYTES: usize = 8 << 20;
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Where connections come from: a TCP listener, or the simulator's.
+/// A source of incoming connections: a TCP listener, or the simulator's.
 pub trait Listener: Send + 'static {
     type Io: AsyncRead + AsyncWrite + Unpin + Send + 'static;
 
@@ -62,14 +63,14 @@ impl Listener for tokio::net::TcpListener {
 
     async fn accept(&mut self) -> io::Result<(Self::Io, SocketAddr)> {
         let (stream, peer) = tokio::net::TcpListener::accept(self).await?;
-        // Small answers and watch events must not wait for acknowledgements.
+        // Disable Nagle's algorithm so that small responses and watch events are not delayed.
         stream.set_nodelay(true)?;
         Ok((stream, peer))
     }
 }
 
-/// Serves until `shutdown`, then lets open requests finish within the drain limit. `tls` should offer
-/// ALPN `h2` and `http/1.1` and accept, not require, client certificates.
+/// Serves until `shutdown` is cancelled, then lets in-flight requests finish within the drain timeout. `tls` should
+/// offer ALPN `h2` and `http/1.1`, and request but not require client certificates.
 pub async fn serve<L: Listener>(
     mut listener: L,
     tls: Arc<rustls::ServerConfig>,
@@ -82,7 +83,7 @@ pub async fn serve<L: Listener>(
     let slots = Arc::new(Semaphore::new(api.handler.limits.max_connections));
     let mut connections = JoinSet::new();
     loop {
-        // At the limit new connections wait in the kernel's queue.
+        // At the connection limit, new connections wait in the listen backlog.
         let slot = tokio::select! {
             () = shutdown.cancelled() => break,
             slot = slots.clone().acquire_owned() => slot,
@@ -110,7 +111,7 @@ pub async fn serve<L: Listener>(
                 tracing::debug!(%peer, %error, "connection closed with an error");
             }
         });
-        // Finished connections are reaped as new ones come, so that the set does not grow.
+        // Reap finished connections on each accept, so that the set does not grow.
         while connections.try_join_next().is_some() {}
     }
     drop(listener);
@@ -129,7 +130,8 @@ type BoxError = Box<dyn std::error::Error + Send + Sync>;
 trait Io: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Io for T {}
 
-/// Neither generic nor `async`, so that TLS and HTTP are compiled here, once, and not in who calls, with less optimisation.
+/// Serves one connection. Not generic or `async`, so that the TLS and HTTP code is compiled once in this crate, and not
+/// in less optimised callers.
 fn connection(
     io: Box<dyn Io>,
     acceptor: TlsAcceptor,
@@ -164,19 +166,19 @@ async fn serve_tls(
         .map(|certificate| authenticate::from_certificate(certificate));
     let identity = identity.transpose()?;
     let http2 = session.alpn_protocol() == Some(b"h2");
-    // hyper times heads only once it has seen a first byte. A known client may keep an HTTP/2
-    // connection ready; anyone else must ask for something.
+    // hyper's header timeout starts only after the first byte. An authenticated client may keep an idle HTTP/2
+    // connection; others must send a request in time.
     let allow_idle = http2 && identity.is_some();
     port.serve_connection(stream, identity, allow_idle, shutdown)
         .await
 }
 
-/// What answers behind the port, whatever carries the connections.
+/// The services behind the API port, independent of the transport.
 #[derive(Clone)]
 pub struct Port {
     api: Arc<Api>,
     services: GrpcServices,
-    /// Whose connection it is, where that is known.
+    /// The client's address, if known.
     peer: Option<Peer>,
     pages: Option<Arc<dashboard::Dashboard>>,
 }
@@ -198,11 +200,11 @@ impl Port {
         }
     }
 
-    /// Answers on one connection until it ends or `shutdown`. `identity` is the peer's, as far as the connection
-    /// proves it; who is not `patient` must ask for something in time.
+    /// Serves one connection until it closes or `shutdown` is cancelled. `identity` is the identity from the client
+    /// certificate. Unless `allow_idle` is set, the first request must arrive within the header timeout.
     ///
     /// # Errors
-    /// Why the connection ended before its time.
+    /// Returns the reason if the connection ended abnormally.
     pub async fn serve_connection<Io: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
         self,
         stream: Io,
@@ -223,8 +225,8 @@ impl Port {
             .timer(TokioTimer::new())
             .header_read_timeout(limits.header_timeout)
             .max_buf_size(limits.max_header_bytes);
-        // Unread data holds the connection window. It covers every stream's window, so that stalled requests cannot block
-        // the others.
+        // Unread data consumes the connection window. Size it to cover all stream windows, so that stalled requests
+        // cannot block the others.
         let connection_window = STREAM_WINDOW_BYTES
             .saturating_mul(limits.max_concurrent_streams)
             .clamp(STREAM_WINDOW_BYTES, MAX_WINDOW_BYTES);
@@ -277,7 +279,7 @@ impl Port {
                 () = close.cancelled() => Ok(()),
             }
         };
-        // As a set it is looked at when it has news, not whenever the connection has.
+        // `FuturesUnordered` polls the future only when it is woken, rather than on every wakeup of the connection.
         let mut early_end = FuturesUnordered::from_iter([early_end]);
         tokio::select! {
             result = connection.as_mut() => return result,
@@ -288,7 +290,7 @@ impl Port {
     }
 }
 
-/// Boxed, so that it is compiled here and not again for each kind of connection.
+/// Handles one request. Boxed so that it is compiled once instead of for each connection type.
 fn handle_request(
     api: Arc<Api>,
     services: GrpcServices,
@@ -306,7 +308,7 @@ fn handle_request(
         }
         let (parts, mut body) = request.into_parts();
         let limit = api.handler.limits.max_object_bytes;
-        // A request to switch protocols has no body; what follows belongs to the new protocol.
+        // An upgrade request has no body. Any further bytes belong to the new protocol.
         let bytes = if parts.headers.contains_key(header::UPGRADE) {
             Bytes::new()
         } else {
@@ -314,7 +316,7 @@ fn handle_request(
             match tokio::time::timeout(api.handler.limits.request_timeout, read).await {
                 Ok(Ok(collected)) => collected.to_bytes(),
                 Ok(Err(error)) if error.is::<LengthLimitError>() => {
-                    // However it ends, the answer is the same.
+                    // The response is the same whether or not draining completes.
                     let _ = tokio::time::timeout(DISCARD_TIMEOUT, discard_body(body)).await;
                     return respond::failure(&errors::too_large(limit));
                 }

@@ -1,5 +1,5 @@
-//! The kinds that definitions bring: each server follows the definitions on its own replica, and serves their kinds as soon
-//! as they are established.
+//! CustomResourceDefinitions: each server watches the CRDs on its local replica and serves their kinds as soon as they
+//! are established.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,20 +16,21 @@ use trireme_state::{Event, EventKind, KeyValue, Revision};
 
 use crate::storage::store::{Freshness, Store, WatchCache, spawn_watch_cache};
 
-/// How long a request waits for this server to serve what a definition says: the table is at most a watch event behind.
+/// How long a request waits for a CRD change to take effect on this server. The served kinds lag by at most one watch
+/// event.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) struct CrdCache {
     store: Store,
-    /// What is served now. A request takes it once and holds it to its end.
+    /// The kinds currently served. A request uses one snapshot throughout.
     kinds: watch::Sender<Arc<Kinds>>,
-    /// The table of kinds has every definition up to this revision.
+    /// The revision up to which the served kinds reflect all CRDs.
     synced_revision: watch::Receiver<Revision>,
     _watcher: AbortOnDropHandle<()>,
 }
 
 impl CrdCache {
-    /// Serves the kinds of all definitions that this replica has, and then follows them.
+    /// Loads the CRDs from the local replica and starts watching them.
     pub fn start(store: Store) -> CrdCache {
         let kinds = watch::Sender::new(Kinds::built_in());
         let (sender, reached) = watch::channel(0);
@@ -62,7 +63,7 @@ impl CrdCache {
         self.kinds.send_replace(kinds);
     }
 
-    /// Waits until the table has what was written of definitions at `revision`.
+    /// Waits until the served kinds reflect the CRD write at `revision`.
     pub async fn wait_for_revision(&self, revision: Revision) {
         let mut reached = self.synced_revision.clone();
         let synced = reached.wait_for(|reached| *reached >= revision);
@@ -74,7 +75,7 @@ impl CrdCache {
         }
     }
 
-    /// Waits until the table has the definition of a resource, if anybody has written one, on whatever server.
+    /// Waits until the served kinds include the CRD for a resource, if it has been created through any server.
     pub async fn wait_for_crd(&self, group: &str, plural: &str) -> Result<(), Status> {
         self.store.ensure_fresh(Freshness::Linearizable).await?;
         let key = CUSTOM_RESOURCE_DEFINITION.key("", &format!("{plural}.{group}"));
@@ -85,7 +86,7 @@ impl CrdCache {
     }
 }
 
-/// The definitions that are known, and the table that is made of them.
+/// The parsed CRDs, from which the served kinds are built.
 struct CrdWatcher {
     crds: BTreeMap<Bytes, (Revision, Option<ParsedCrd>)>,
     kinds: watch::Sender<Arc<Kinds>>,
@@ -93,7 +94,7 @@ struct CrdWatcher {
 }
 
 impl CrdWatcher {
-    /// False where nothing changed.
+    /// Adds or updates a CRD. Returns false if it is unchanged.
     fn put(&mut self, kv: &KeyValue) -> bool {
         if let Some((revision, _)) = self.crds.get(&kv.key)
             && *revision == kv.mod_revision
@@ -117,13 +118,13 @@ impl CrdWatcher {
         true
     }
 
-    /// Serves what is known now.
+    /// Publishes the served kinds, rebuilding them if a CRD changed.
     fn publish(&mut self, changed: bool, revision: Revision) {
         if changed {
             let definitions = self.crds.values();
             let (kinds, rejected) = Kinds::serving(definitions.filter_map(|(_, it)| it.as_ref()));
             for error in rejected {
-                // Such as Istio's own definitions, whose kinds are served without them.
+                // For example, Istio's CRDs, whose kinds are built in.
                 tracing::debug!(%error, "ignoring a CRD whose kind cannot be added");
             }
             self.kinds.send_replace(Arc::new(kinds));

@@ -1,4 +1,4 @@
-//! An object on its way out, and the views of what has several: events, and kinds served in several versions.
+//! An object in a response, converted to the requested version for kinds that have several, such as Events.
 
 use std::borrow::Cow;
 
@@ -8,7 +8,7 @@ use trireme_model::{Value, meta, table};
 
 use crate::storage::store::Stored;
 
-/// Kept as it lies in the store until someone needs to look inside.
+/// An object that stays in its stored encoding until it has to be inspected.
 #[derive(Clone, Debug)]
 pub(crate) enum Document {
     Stored(Stored),
@@ -16,7 +16,8 @@ pub(crate) enum Document {
 }
 
 impl Document {
-    /// The stored object as `kind` shows it. Those of some defined kinds go through [`crate::conversion`] instead.
+    /// Converts a stored object to the version of `kind`. Custom resources that need conversion use
+    /// [`crate::conversion`] instead.
     pub fn of(kind: &Kind, stored: Stored) -> Result<Document, Status> {
         if kind.serves_stored_form() {
             return Ok(Document::Stored(stored));
@@ -33,7 +34,8 @@ impl Document {
         }
     }
 
-    /// What cells are made of: the managers of the object's fields may be missing, and its version.
+    /// Returns a partially decoded object for table cells and selectors. It may lack `managedFields` and
+    /// `resourceVersion`.
     pub fn decode_partial(&self) -> Result<Cow<'_, Value>, Status> {
         match self {
             Document::Stored(stored) => stored.decode_partial().map(Cow::Owned),
@@ -41,7 +43,7 @@ impl Document {
         }
     }
 
-    /// The revision that the object is of.
+    /// Returns the object's resourceVersion.
     pub fn resource_version(&self) -> String {
         match self {
             Document::Stored(stored) => stored.mod_revision.to_string(),
@@ -49,7 +51,7 @@ impl Document {
         }
     }
 
-    /// Bytes that the object's JSON takes, as far as that is known before it is written.
+    /// Returns the size of the object's JSON if it is known without serializing, otherwise 0.
     pub fn json_bytes(&self) -> usize {
         match self {
             Document::Stored(stored) => stored.json_bytes(),

@@ -1,4 +1,4 @@
-//! Objects in the replica: reading them, and writing them with their preconditions.
+//! The object store: reads from the local replica, and conditional writes through Raft.
 
 mod partial_decode;
 mod watch_cache;
@@ -19,27 +19,27 @@ use trireme_state::{
 use crate::request::errors;
 pub(crate) use watch_cache::{WatchCache, spawn_watch_cache};
 
-/// How long a read waits for this server to reach a revision that the caller has seen elsewhere:
-/// kube-apiserver waits as long.
+/// How long a read waits for this server to reach the revision that the client requested, as in kube-apiserver.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
-/// How often it looks.
+/// Polling interval while waiting for that revision.
 const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// What a resourceVersion takes in an object: its name, quotes and a comma, and the largest number.
+/// Maximum size of the `resourceVersion` field in JSON: the key, quotes and comma, plus the largest number.
 const VERSION_BYTES: usize = 21 + 20;
-/// Most objects are smaller: what grows is copied again and again.
+/// Initial capacity of the encoding buffer. Most objects fit, which avoids reallocation.
 const INITIAL_BUFFER_BYTES: usize = 4 << 10;
-/// What every stored object begins with; the version is spliced in behind it.
+/// The prefix of every stored object. The resourceVersion is spliced in after it.
 const METADATA_PREFIX: &[u8] = b"{\"metadata\":{";
 
 #[derive(Clone)]
 pub(crate) struct Store {
     replica: Arc<Replica>,
     max_object_bytes: usize,
-    /// This server has had everything at some moment since it started. Before that it is as old as when it ended.
+    /// True once this server has caught up with the leader since it started. Until then, its state is as old as its
+    /// last shutdown.
     caught_up: Arc<AtomicBool>,
 }
 
-/// One object as it is kept. The value has no resourceVersion: that is the key's `mod_revision`.
+/// A stored object. Its JSON has no resourceVersion, which is the key's `mod_revision` instead.
 #[derive(Clone, Debug)]
 pub(crate) struct Stored {
     pub raw: Bytes,
@@ -54,7 +54,7 @@ impl Stored {
         }
     }
 
-    /// The object with its resourceVersion.
+    /// Decodes the object and sets its resourceVersion.
     pub fn value(&self) -> Result<Value, Status> {
         let mut value: Value = serde_json::from_slice(&self.raw).map_err(|error| {
             Status::internal(format!("failed to parse a stored object as JSON: {error}"))
@@ -63,27 +63,28 @@ impl Stored {
         Ok(value)
     }
 
-    /// The object without its version, and without the managers of its fields, which are half of a small object: for who
-    /// looks at some fields of many objects.
+    /// Decodes the object without `resourceVersion` and `managedFields`, which make up half of a small object. For
+    /// reading a few fields of many objects.
     pub fn decode_partial(&self) -> Result<Value, Status> {
         meta::read_unmanaged(&self.raw).map_err(|error| {
             Status::internal(format!("failed to parse a stored object as JSON: {error}"))
         })
     }
 
-    /// Whether the object is on its way out.
+    /// Returns true if the object has a `deletionTimestamp`.
     pub fn is_terminating(&self) -> Result<bool, Status> {
         partial_decode::is_terminating(&self.raw).map_err(|error| {
             Status::internal(format!("failed to parse a stored object as JSON: {error}"))
         })
     }
 
-    /// Bytes that [`write_json`](Self::write_json) appends at most, where the object was written by this crate.
+    /// Returns an upper bound on the bytes that [`write_json`](Self::write_json) appends, for objects written by this
+    /// crate.
     pub fn json_bytes(&self) -> usize {
         self.raw.len() + VERSION_BYTES
     }
 
-    /// What follows the beginning of the metadata's map, with the version in front of it.
+    /// Writes the `resourceVersion` field, then `rest`, the bytes after the opening brace of `metadata`.
     fn write_versioned(&self, rest: &[u8], out: &mut Vec<u8>) {
         out.extend_from_slice(b"\"resourceVersion\":\"");
         out.extend_from_slice(self.mod_revision.to_string().as_bytes());
@@ -103,7 +104,7 @@ impl Stored {
                 out.push(b'{');
                 self.write_versioned(&rest[..end], out);
             }
-            // As below.
+            // The object was not written by this crate, for example after a restore, so decode it.
             None => match self.value() {
                 Ok(value) => table::write(out, &value["metadata"]),
                 Err(_) => out.extend_from_slice(b"{}"),
@@ -119,7 +120,7 @@ impl Stored {
                 out.extend_from_slice(METADATA_PREFIX);
                 self.write_versioned(rest, out);
             }
-            // Written by someone else than this crate, such as a restore.
+            // The object was not written by this crate, for example after a restore, so decode it.
             None => match self.value() {
                 Ok(value) => out.extend_from_slice(value.to_string().as_bytes()),
                 Err(_) => out.extend_from_slice(b"{}"),
@@ -128,7 +129,7 @@ impl Stored {
     }
 }
 
-/// Metadata without the version, which is not kept in the object.
+/// Serializes metadata without `resourceVersion`, which is not stored in the object.
 struct Unversioned<'a>(&'a Value);
 
 impl Serialize for Unversioned<'_> {
@@ -143,7 +144,7 @@ impl Serialize for Unversioned<'_> {
     }
 }
 
-/// An object with `metadata` first, so that [`Stored::write_json`] finds it without parsing.
+/// Serializes an object with `metadata` first, so that [`Stored::write_json`] can find it without parsing.
 struct MetadataFirst<'a>(&'a serde_json::Map<String, Value>);
 
 impl Serialize for MetadataFirst<'_> {
@@ -161,14 +162,14 @@ impl Serialize for MetadataFirst<'_> {
     }
 }
 
-/// How fresh a read must be.
+/// The consistency that a read requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Freshness {
-    /// Everything committed before the read began.
+    /// The read sees every write committed before it started.
     Linearizable,
-    /// Whatever this server has applied, once it has had everything.
+    /// The read sees whatever this server has applied, provided that it has caught up once since it started.
     Any,
-    /// At least this revision.
+    /// The read sees at least this revision.
     NotOlderThan(Revision),
 }
 
@@ -189,7 +190,7 @@ impl Store {
         self.replica.revision()
     }
 
-    /// The bytes under which `object` is kept.
+    /// Encodes an object for storage. Fails if it exceeds the size limit.
     pub fn encode(&self, object: &Value) -> Result<Bytes, Status> {
         let Value::Object(map) = object else {
             return Err(Status::internal("the object to store is not a JSON object"));
@@ -201,7 +202,7 @@ impl Store {
         self.within_limit(bytes)
     }
 
-    /// The same with the metadata of `stored` in the place of the object's own.
+    /// Encodes an object for storage, reusing the metadata bytes of `stored` instead of the object's own metadata.
     pub fn encode_content(&self, stored: &Stored, mut object: Value) -> Result<Bytes, Status> {
         let Some(end) = stored
             .raw
@@ -229,16 +230,16 @@ impl Store {
         Ok(bytes.into())
     }
 
-    /// An error where this server has lost the others: what it has is old, and stays so.
+    /// Fails if this server has lost contact with the quorum, in which case its state is stale and will not advance.
     pub async fn check_quorum_contact(&self) -> Result<(), Status> {
         match self.replica.has_lost_quorum() {
-            // The last word is a leader's.
+            // Confirm with a linearizable read before failing.
             true => self.ensure_fresh(Freshness::Linearizable).await,
             false => Ok(()),
         }
     }
 
-    /// Returns when this server's state is as fresh as asked.
+    /// Waits until the local state satisfies the requested consistency.
     pub async fn ensure_fresh(&self, freshness: Freshness) -> Result<(), Status> {
         match freshness {
             Freshness::Any if self.caught_up.load(Ordering::Relaxed) => Ok(()),
@@ -266,7 +267,7 @@ impl Store {
         Ok(())
     }
 
-    /// One object as this server has it.
+    /// Reads one object from the local replica.
     pub fn read(&self, key: &str) -> Result<Option<Stored>, Status> {
         let request = RangeRequest {
             start: Bytes::copy_from_slice(key.as_bytes()),
@@ -277,7 +278,7 @@ impl Store {
         Ok(reply.kvs.first().map(Stored::new))
     }
 
-    /// The same for an object that is read far more often than it changes.
+    /// Reads one object through the read cache. For objects that are read far more often than they change.
     pub fn read_cached(&self, key: &str) -> Result<Option<Stored>, Status> {
         let reply = self
             .replica
@@ -294,7 +295,8 @@ impl Store {
         self.replica.range(request)
     }
 
-    /// All objects under a prefix that ends with a slash, as this server has them, with the revision they were read at.
+    /// Reads all objects under a prefix that ends with a slash from the local replica, and returns them with the
+    /// revision of the read.
     pub fn read_prefix(&self, prefix: &str) -> Result<(Vec<KeyValue>, Revision), Status> {
         let reply = self
             .replica
@@ -303,7 +305,7 @@ impl Store {
         Ok((reply.kvs, reply.revision))
     }
 
-    /// Proposes one transaction: the only way in which this crate changes anything.
+    /// Proposes a transaction through Raft. All writes of this crate use this method.
     pub async fn commit(&self, txn: Txn) -> Result<TxnReply, Status> {
         match self.replica.propose(Command::Txn(txn)).await {
             Ok(Reply::Txn(reply)) => Ok(reply),
@@ -315,7 +317,7 @@ impl Store {
         }
     }
 
-    /// Why this server should not be sent requests now, if so.
+    /// Checks readiness. The error explains why this server should not receive requests.
     pub async fn ready(&self) -> Result<(), String> {
         if self.replica.status().leader.is_none() {
             return Err("no leader is known".to_owned());
@@ -328,11 +330,11 @@ impl Store {
     }
 }
 
-/// Start and end of the range that holds every key with this prefix.
+/// Returns the start and end of the key range with this prefix.
 pub(crate) fn prefix_range(prefix: &str) -> (Bytes, Bytes) {
     let start = Bytes::copy_from_slice(prefix.as_bytes());
     let mut end = prefix.as_bytes().to_vec();
-    // Prefixes here end with '/', so that the last byte can always be raised.
+    // Prefixes end with '/', so incrementing the last byte cannot overflow.
     if let Some(last) = end.last_mut() {
         *last += 1;
     }

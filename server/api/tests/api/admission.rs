@@ -1,4 +1,4 @@
-//! Outer stages: who waits, what is asked again, and what becomes of what they say.
+//! Tests for external admission plugins: blocking, reuse of decisions across retries, and handling of their results.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,7 +36,7 @@ async fn slow_plugin_is_called_once_despite_three_conflicts() {
         .await
         .ok();
     assert_eq!((mutating.call_count(), validating.call_count()), (1, 1));
-    // Two that ended with a question, three that lost, and the one that won.
+    // Two attempts stopped to call a plugin, three hit a conflict, and one committed.
     assert_eq!(mutating.attempts(), 6);
     let data = json!({"key": "2", "other-0": "x", "other-1": "x", "other-2": "x"});
     assert_eq!(changed["data"], data);
@@ -62,7 +62,7 @@ async fn slow_plugin_blocks_only_its_own_request() {
     };
     let (slow, cancelled) = (send("slow-1"), send("slow-2"));
     gate.entered.acquire_many(2).await.unwrap().forget();
-    // The same server, one thread, the same namespace and kind: everything else goes on.
+    // Other requests proceed, even on the same server, thread, namespace and kind.
     cluster
         .call("POST", CONFIG_MAPS, config_map("a", "1"))
         .await
@@ -83,7 +83,7 @@ async fn slow_plugin_blocks_only_its_own_request() {
     assert_eq!(listed["items"].as_array().unwrap().len(), 1);
     cluster.call("DELETE", A, Value::Null).await.ok();
     assert!(!slow.is_finished() && !cancelled.is_finished());
-    // A client that goes away takes its own question with it, and no other.
+    // A client that disconnects cancels only its own plugin call.
     cancelled.abort();
     gate.left.acquire().await.unwrap().forget();
     assert!(!slow.is_finished());
@@ -122,7 +122,7 @@ async fn decision_is_reused_while_the_change_is_the_same() {
     let merge = json!({"data": {"key": "2"}});
     let steps = json!([{"op": "replace", "path": "/data/key", "value": "2"}]);
     let whole = config_map("a", "2");
-    // How a change comes, what a rival writes meanwhile, and how often the stage is asked.
+    // Each case has the patch type, the body, a concurrent write, and the expected number of plugin calls.
     let cases = [
         ("merge-patch+json", &merge, &other_field, 1),
         ("merge-patch+json", &merge, &same_field, 2),
@@ -131,9 +131,9 @@ async fn decision_is_reused_while_the_change_is_the_same() {
         ("json-patch+json", &steps, &same_field, 2),
         ("apply-patch+yaml", &whole, &other_field, 1),
         ("apply-patch+yaml", &whole, &same_field, 2),
-        // Who replaces the whole now also takes away what the rival has added.
+        // A full update now also removes the field that the concurrent write added.
         ("", &whole, &other_field, 2),
-        // The place that the stage itself changes is not as it saw it.
+        // The concurrent write changed the field that the plugin mutates.
         (
             "merge-patch+json",
             &merge,
@@ -160,7 +160,7 @@ async fn decision_is_reused_while_the_change_is_the_same() {
         assert_eq!(object["data"]["key"], "2", "{case}");
         assert_eq!(object["metadata"]["labels"]["admitted"], "yes", "{case}");
     }
-    // Who replaces an object does not replace its status.
+    // An update does not replace the status, so a concurrent status write keeps the decision valid.
     let path = format!("{DEPLOYMENTS}/d");
     cluster
         .as_user(&other, "POST", DEPLOYMENTS, deployment("d"))
@@ -194,7 +194,8 @@ async fn repeated_conflicts_return_409() {
         .patch(A, "merge-patch+json", own)
         .await
         .assert_error(409, "Conflict", "the object has been modified");
-    // The first race was lost at the commit, all others while the stage was asked: there always was another value.
+    // The first conflict happened at the commit. Each later one invalidated the decision, because the value had changed
+    // again.
     assert_eq!(one.call_count(), 15);
 }
 
@@ -275,14 +276,14 @@ async fn random_values_are_stable_across_attempts() {
     let cluster = cluster(&[], &[&one]).await;
     let service =
         json!({"metadata": {"name": "s"}, "spec": {"type": "NodePort", "ports": [{"port": 80}]}});
-    // A name for the token's volume, an address and a port are drawn on every attempt.
+    // The token volume name, ClusterIP and node port are generated again on every attempt.
     for (path, object) in [(PODS, pod("p")), (SERVICES, service)] {
         one.inject_conflicts([]);
         let created = cluster.call("POST", path, object).await.ok();
         assert_eq!(one.call_count(), 1, "{path}");
         assert_eq!(one.calls()[0]["object"]["spec"], created["spec"]);
     }
-    // Another address is drawn only where a rival has taken the first, and that is another object.
+    // A different IP is allocated only if a concurrent write took the first, which requires a new decision.
     let service = json!({"metadata": {"name": "t"}, "spec": {"ports": [{"port": 80}]}});
     one.inject_conflicts([vec![("TAKE", SERVICES.to_owned(), service.clone())]]);
     let created = cluster.call("POST", SERVICES, service).await.ok();
@@ -315,7 +316,7 @@ async fn plugins_run_in_order_and_additions_are_defaulted() {
     let created = cluster.call("POST", PODS, pod("p")).await.ok();
     let object = |hook: &Hook| hook.calls()[0]["object"].clone();
     let containers = |object: &Value| object["spec"]["containers"].as_array().unwrap().len();
-    // Our own come first.
+    // Built-in plugins run first.
     assert_eq!(object(&first)["spec"]["serviceAccountName"], "default");
     assert_eq!(object(&first)["spec"]["priority"], 0);
     assert_eq!(
@@ -357,7 +358,7 @@ async fn rejection_names_the_plugin_and_stores_nothing() {
             "Forbidden",
             "admission \"owners.example.com\" denied the request: configmaps \"a\" is forbidden: no owner",
         );
-        // The refusal was looked at again on a state that is surely the newest, not asked for again.
+        // The rejection was rechecked against the latest state without calling the plugin again.
         assert_eq!((strict.call_count(), strict.attempts()), (1, 3));
         assert_eq!(cluster.replica.revision(), before);
     }
@@ -420,7 +421,7 @@ async fn plugin_additions_are_unowned_and_bump_generation() {
     assert_eq!(changed.headers["warning"], "299 - \"it grew\"");
     let changed = changed.ok();
     assert_eq!(changed["spec"]["replicas"], 7);
-    // The request itself changes no specification.
+    // The request itself does not change the spec; the plugin's change increments the generation.
     assert_eq!(changed["metadata"]["generation"], 2);
     let managers = changed["metadata"]["managedFields"].to_string();
     assert!(managers.contains("f:x"), "{managers}");

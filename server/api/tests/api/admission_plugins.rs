@@ -1,4 +1,5 @@
-//! Outer stages for tests: one that sees everything and lets races be lost, one that waits to be opened.
+//! External admission plugins for tests: one that records calls and injects write conflicts, and one that blocks until
+//! released.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -15,22 +16,22 @@ use crate::cluster::Cluster;
 
 pub type Act = fn(&mut Review<'_>) -> Result<(), Status>;
 
-/// What a rival does: method, path and body. `POST` takes the name of the object that it races with, `TAKE` creates
-/// another one with its address.
+/// A concurrent write: method, path and body. `POST` uses the name of the object under review, and `TAKE` creates
+/// another Service with its ClusterIP.
 pub type Write = (&'static str, String, Value);
 
-/// A stage as a webhook is one: it takes its time, and sees the requests of `admin` alone.
+/// A plugin that behaves like a slow webhook. It handles only the requests of `admin`.
 pub struct Hook {
     name: &'static str,
     pub scope: DecisionScope,
     pub delay: Duration,
     act: Act,
-    /// What it was asked about, in order.
+    /// The recorded calls, in order.
     calls: Mutex<Vec<Value>>,
-    /// Attempts of writes that it met.
+    /// Number of write attempts that reached the plugin.
     attempts: Mutex<u32>,
-    /// What wins against the attempts which come after it has decided: these are committed between the reading and the
-    /// commit of each.
+    /// Concurrent writes to inject after the plugin has decided. One group is committed between the read and the commit
+    /// of each attempt.
     conflicts: Mutex<VecDeque<Vec<Write>>>,
     api: OnceLock<Arc<Api>>,
 }
@@ -70,14 +71,14 @@ impl Hook {
         *self.attempts.lock().unwrap()
     }
 
-    /// Forgets what it was asked, and lets coming attempts lose.
+    /// Resets the recorded calls, and queues concurrent writes that conflict with the next attempts.
     pub fn inject_conflicts(&self, conflicts: impl IntoIterator<Item = Vec<Write>>) {
         self.conflicts.lock().unwrap().extend(conflicts);
         self.calls.lock().unwrap().clear();
         *self.attempts.lock().unwrap() = 0;
     }
 
-    /// Commits a rival's write while the caller stands still.
+    /// Commits a concurrent write while blocking the calling attempt.
     fn commit_conflict(&self, method: &str, path: String, body: Value) {
         let api = self.api.get().unwrap();
         let patch = method == "PATCH";
@@ -145,7 +146,7 @@ impl ExternalPlugin for Hook {
     }
 }
 
-/// Refuses everything that `admin` writes.
+/// Returns a plugin set that rejects every write by `admin`.
 pub fn rejecting_plugins() -> ExternalPlugins {
     let reject: Act = |_| Err(Status::bad_request("never"));
     ExternalPlugins {
@@ -176,7 +177,7 @@ pub fn patch(path: &str, body: Value) -> Write {
     ("PATCH", path.to_owned(), body)
 }
 
-/// Lets requests for names that begin with `slow` pass one by one, when it is told to.
+/// A plugin that blocks requests for names starting with `slow`, and releases one per permit.
 pub struct Gate {
     pub entered: Semaphore,
     pub open: Semaphore,

@@ -1,4 +1,4 @@
-//! A group that a server behind a Service answers for: a small one, in a pod of a node that is as small.
+//! Tests for API aggregation, using a mock extension API server behind a mock node agent.
 
 use std::convert::Infallible;
 use std::future::ready;
@@ -36,12 +36,13 @@ const TABS: &str = "/apis/example.com/v1/namespaces/default/tabs";
 const CONFIGURATION: &str =
     "/api/v1/namespaces/kube-system/configmaps/extension-apiserver-authentication";
 
-/// How often the one object in the namespace `old` was deleted. It goes at the second time.
+/// Number of delete requests for the one object in namespace `old`. The second request removes it.
 static DELETIONS: AtomicUsize = AtomicUsize::new(0);
 
 type MockResponse = Response<UnsyncBoxBody<Bytes, Infallible>>;
 
-/// A certificate of its own for one name, and the server that shows it; its clients have theirs from `clients`, a PEM.
+/// Returns a TLS acceptor with a self-signed certificate for `name`, and that certificate. `clients` is the PEM of the
+/// CA for client certificates.
 fn tls(name: &str, clients: Option<&str>) -> (TlsAcceptor, String) {
     let key = KeyPair::generate().unwrap();
     let params = CertificateParams::new(vec![name.to_owned()]).unwrap();
@@ -76,7 +77,7 @@ fn document(value: &Value) -> MockResponse {
     response
 }
 
-/// What the aggregated server answers: its one object has the name of whoever asks.
+/// The mock extension API server. Its single object is named after the requesting user.
 fn tabs(request: &Request<Incoming>) -> MockResponse {
     let header_values = |name: &str| -> Vec<&str> {
         let values = request.headers().get_all(name).iter();
@@ -105,7 +106,7 @@ fn tabs(request: &Request<Incoming>) -> MockResponse {
         TABS if request.uri().query() == Some("watch=true") => {
             let event = format!("{}\n", json!({"type": "ADDED", "object": tab}));
             let first = stream::once(ready(Ok(Frame::data(Bytes::from(event)))));
-            // It stays open.
+            // The watch stays open.
             Response::new(StreamBody::new(first.chain(stream::pending())).boxed_unsync())
         }
         TABS => document(&json!({"kind": "TabList", "items": [tab]})),
@@ -118,19 +119,19 @@ fn tabs(request: &Request<Incoming>) -> MockResponse {
     }
 }
 
-/// A node's agent that knows one thing: connections to the pod, in which the aggregated server speaks.
+/// A mock node agent that only tunnels connections to the extension API server's pod.
 fn tunnel(mut request: Request<Incoming>, server: TlsAcceptor) -> MockResponse {
     assert_eq!(request.uri().path(), "/tunnel/default/adapter-0/8443");
     let upgraded = hyper::upgrade::on(&mut request);
     tokio::spawn(async move {
         let stream = TokioIo::new(upgraded.await.unwrap());
-        // Who shows no certificate, or another one, gets no further.
+        // The handshake fails without a trusted client certificate.
         let Ok(stream) = server.accept(stream).await else {
             return;
         };
         let service =
             service_fn(|request: Request<Incoming>| ready(Ok::<_, Infallible>(tabs(&request))));
-        // It ends when the API has its answer.
+        // The connection closes when the API server has its response.
         let _ = http1::Builder::new()
             .serve_connection(TokioIo::new(stream), service)
             .await;
@@ -144,7 +145,7 @@ fn tunnel(mut request: Request<Incoming>, server: TlsAcceptor) -> MockResponse {
     response
 }
 
-/// Serves until it is dropped; answers with the port.
+/// Starts the mock node agent and returns its port. It runs until the handle is dropped.
 async fn node(server: TlsAcceptor) -> (u16, AbortOnDropHandle<()>) {
     let (own, _) = tls("127.0.0.1", None);
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -169,10 +170,10 @@ async fn node(server: TlsAcceptor) -> (u16, AbortOnDropHandle<()>) {
     (port, AbortOnDropHandle::new(serving))
 }
 
-/// The cluster, whose APIServices are kept as a leader keeps them.
+/// Starts a cluster with the APIService controller running, as on a leader.
 async fn cluster() -> (Cluster, AbortOnDropHandle<()>) {
     let cluster = Cluster::with(|config| {
-        // The node is this test.
+        // The test itself acts as the node.
         let mut tls = trireme_client::unverified_config().unwrap();
         tls.alpn_protocols = vec![b"http/1.1".to_vec()];
         config.node_tls = Arc::new(tls);
@@ -186,7 +187,7 @@ async fn cluster() -> (Cluster, AbortOnDropHandle<()>) {
     (cluster, AbortOnDropHandle::new(controller))
 }
 
-/// Asks until the answer is as wanted.
+/// Polls a path until the response satisfies `wanted`.
 async fn poll_until(cluster: &Cluster, path: &str, wanted: impl Fn(&Value) -> bool) -> Value {
     let polling = async {
         loop {
@@ -205,7 +206,7 @@ fn has_reason(reason: &'static str) -> impl Fn(&Value) -> bool {
     move |api_service| api_service["status"]["conditions"][0]["reason"] == reason
 }
 
-/// Makes the server part of the cluster, but for its APIService.
+/// Creates the Node, Service and EndpointSlice of the extension API server, but not its APIService.
 async fn install(cluster: &Cluster, port: u16) {
     let node = json!({"metadata": {"name": "n1"}, "status": {
         "addresses": [{"type": "InternalIP", "address": "127.0.0.1"}],
@@ -248,7 +249,8 @@ async fn extension_api_server_serves_its_group() {
     install(&cluster, port).await;
     poll_until(&cluster, &path, has_reason("Passed")).await;
 
-    // The server hears who asks, and the cluster's rules come first. The API follows what is said of the server.
+    // The extension API server receives the user's identity, and RBAC is checked first. Routing follows the
+    // APIService's condition.
     let list = poll_until(&cluster, TABS, |it| it["items"].is_array()).await;
     let tab = &list["items"][0];
     assert_eq!(tab["metadata"]["name"], "admin");
@@ -294,7 +296,7 @@ async fn extension_api_server_serves_its_group() {
     assert!(whole["definitions"].get("com.example.Tab").is_some());
     assert!(whole["definitions"].get("io.k8s.api.core.v1.Pod").is_some());
 
-    // Requests for it wait for their turn, and are noted.
+    // Aggregated requests go through flow control and are audited.
     let (lines, _) = crate::audit::enable_audit(&cluster, "- level: Metadata\n");
     assert!(
         cluster
@@ -313,7 +315,7 @@ async fn extension_api_server_serves_its_group() {
         ["list", "tabs", "ResponseComplete"]
     );
 
-    // A namespace goes when the server has nothing in it any more.
+    // A namespace is finalized only after the extension API server has deleted its objects.
     let (old, namespace) = (
         "/api/v1/namespaces/old",
         json!({"metadata": {"name": "old"}}),
@@ -337,7 +339,7 @@ async fn extension_api_server_serves_its_group() {
         .ok();
     cluster.get(old).await.assert_error(404, "NotFound", "");
 
-    // Without the server its group is silent, and nothing else.
+    // When the extension API server is down, only its group is unavailable.
     drop(serving);
     poll_until(&cluster, &path, has_reason("FailedDiscoveryCheck")).await;
     let rejected = cluster.get(TABS).await;

@@ -1,4 +1,4 @@
-//! The mesh without sidecars: what `apply` marks, and what it warns of.
+//! Tests for ambient mode admission: the enrollment annotation and warnings.
 
 use serde_json::{Value, json};
 
@@ -8,7 +8,7 @@ const LABEL: &str = "istio.io/dataplane-mode";
 const MARK: &str = "mesh.trireme.io/created-ambient";
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
 
-/// Each warning has its words, and there is no other.
+/// Asserts that the response has exactly one warning per expected substring, in order, and returns its body.
 #[track_caller]
 fn assert_warnings(response: TestResponse, expected: &[&str]) -> Value {
     let all = response.headers.get_all("warning").iter();
@@ -113,7 +113,7 @@ async fn sidecar_only_features_produce_warnings() {
             .await,
         &SIDECAR_WARNINGS,
     );
-    // Not again with every write.
+    // The warnings are not repeated on unrelated updates.
     let scale = json!({"spec": {"replicas": 2}});
     assert_warnings(
         cluster
@@ -130,7 +130,7 @@ async fn sidecar_only_features_produce_warnings() {
     let files = "spec.trafficPolicy.tls.clientCertificate, spec.trafficPolicy.tls.privateKey: file paths require a sidecar";
     assert!(headers.contains(&format!("\\\"{files}")), "{headers}");
 
-    // Where its pods will have a sidecar, a template may ask for all of it.
+    // A template whose pods will get a sidecar produces no warnings.
     let both = label_default(&cluster, json!({"istio-injection": "enabled"})).await;
     assert_warnings(both, &["also enables sidecar injection"]);
     let mut with_sidecar = pod("b");

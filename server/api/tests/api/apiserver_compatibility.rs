@@ -1,4 +1,4 @@
-//! Details that clients rely on and no document tells: what is expected here is what kube-apiserver does.
+//! Tests for undocumented kube-apiserver behaviour that clients rely on. The expected values match kube-apiserver.
 
 use bytes::Bytes;
 use http::Request;
@@ -47,7 +47,7 @@ async fn go_client_round_trip_is_a_no_op() {
     assert_eq!(created["spec"].get("hostNetwork"), None);
     assert_eq!(created["spec"]["enableServiceLinks"], false);
 
-    // What the cluster writes itself keeps its zeros, as what earlier releases have stored.
+    // Writes by system components keep their zero values, like objects stored by earlier releases.
     with_zero_values["metadata"]["name"] = "b".into();
     let server = trireme_api::Identity::new("system:apiserver", [trireme_api::MASTERS]);
     let created = cluster

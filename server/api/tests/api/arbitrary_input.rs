@@ -1,4 +1,4 @@
-//! Any bytes, as any type of content, to any path: the answer is a success or a Status that blames the request.
+//! Fuzz test: any body, with any content type, on any path must yield either success or a 4xx Status.
 
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
@@ -25,7 +25,7 @@ const METHODS_AND_TYPES: [(&str, &str); 12] = [
     ("OPTIONS", ""),
 ];
 
-/// Of every kind the collection, an object and its parts, but for those that lead out of the server.
+/// Returns each kind's collection, object and subresource paths, except `proxy`, which leaves the server.
 fn paths() -> Vec<String> {
     let mut paths =
         Vec::from(["/", "/apis/%ff", "/api/v1/%2e%2e/a", "/openapi/v3/a"].map(str::to_owned));
@@ -52,7 +52,7 @@ fn paths() -> Vec<String> {
 }
 
 fn bodies() -> Vec<Vec<u8>> {
-    // Each line is nine times the one before.
+    // A YAML alias bomb: each line expands to nine times the previous one.
     let alias_bomb =
         (1..12).map(|n| format!("a{n}: &a{n} [{}]\n", format!("*a{},", n - 1).repeat(9)));
     let texts = [

@@ -1,4 +1,4 @@
-//! What the audit log has of requests.
+//! Tests for audit logging.
 
 use std::sync::{Arc, Mutex};
 
@@ -29,7 +29,7 @@ impl AuditLog for Lines {
 }
 
 impl Lines {
-    /// Those since the last time.
+    /// Returns and clears the events recorded so far.
     pub fn take(&self) -> Vec<Value> {
         std::mem::take(&mut *self.0.lock().unwrap())
     }
@@ -53,7 +53,7 @@ fn policy(rules: &str) -> Policy {
     Policy::parse(&format!("{head}{rules}")).unwrap()
 }
 
-/// Verb, stage and code of each line.
+/// Formats each event as its verb, stage and response code.
 fn summarize(lines: &[Value]) -> Vec<String> {
     let shown = |line: &Value| {
         let text = |field: &str| line[field].as_str().unwrap_or_default().to_owned();
@@ -95,7 +95,7 @@ async fn event_records_user_action_and_decision() {
     assert_eq!(decision, "allow");
     assert!(!line.to_string().contains("hidden"), "{line}");
 
-    // A name of the client's own, and what is refused.
+    // A denied request with a client-supplied audit ID.
     let eve = Identity::new("eve", [""; 0]);
     let path = format!("{SECRETS}/a");
     let headers = [("audit-id", "mine")];
@@ -108,7 +108,7 @@ async fn event_records_user_action_and_decision() {
     let decision = &denied["annotations"]["authorization.k8s.io/decision"];
     assert_eq!(decision, "forbid");
 
-    // Nobody's, and somebody's as another.
+    // An anonymous request, and an impersonated one.
     cluster.send(None, "GET", &path, &[], "").await;
     assert_eq!(lines.take().pop().unwrap()["responseStatus"]["code"], 401);
     let headers = [("impersonate-user", "eve")];
@@ -123,7 +123,7 @@ async fn event_records_user_action_and_decision() {
     let metrics = cluster.get("/metrics").await.ok();
     let metrics = metrics.as_str().unwrap();
     assert!(metrics.contains("apiserver_audit_error_total{plugin=\"log\"} 3"));
-    // Another policy holds at once.
+    // A new policy takes effect immediately.
     audit.set_policy(policy("- level: None\n"));
     lines.take();
     cluster.get(CONFIG_MAPS).await.ok();
@@ -150,7 +150,7 @@ async fn bodies_are_recorded_according_to_policy_level() {
     let line = lines.take().pop().unwrap();
     assert_eq!(line["requestObject"], patch);
     assert!(line["responseObject"].is_null());
-    // What was answered is what the client got.
+    // The recorded response is the one that the client received.
     let response = cluster.get(&path).await.ok();
     let line = lines.take().pop().unwrap();
     assert_eq!(line["responseObject"]["data"], response["data"]);
@@ -161,7 +161,7 @@ async fn cancelled_request_is_audited() {
     let (cluster, lines, _) =
         cluster_with_audit("- {level: Metadata, omitStages: [RequestReceived]}\n").await;
     let call = cluster.call("POST", CONFIG_MAPS, config_map("a", "1"));
-    // It has begun, and waits for the disk.
+    // The request has started and is waiting for the commit when it is dropped.
     assert!(futures_util::FutureExt::now_or_never(call).is_none());
     let line = lines.take().pop().unwrap();
     assert_eq!(line["verb"], "create");

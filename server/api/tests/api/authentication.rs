@@ -1,4 +1,4 @@
-//! Ways to be somebody: certificates that were asked for, bootstrap tokens, others' tokens, and acting as somebody else.
+//! Tests for authentication: CertificateSigningRequests, bootstrap tokens, OIDC, impersonation and anonymous requests.
 
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
@@ -97,7 +97,7 @@ async fn csr_approval_and_signing_require_permission() {
     let condition = &decided["status"]["conditions"][0];
     assert!(condition["lastUpdateTime"].is_string(), "{condition}");
 
-    // The certificate comes through the status, once.
+    // The certificate is set through the status subresource, and only once.
     let status = format!("{REQUESTS}/eve/status");
     let write = async |pem: &str| {
         let patch = json!({"status": {"certificate": STANDARD.encode(pem)}});
@@ -205,10 +205,10 @@ async fn each_impersonated_attribute_needs_permission() {
     assert_eq!(all["status"]["userInfo"]["uid"], "1");
 }
 
-/// An issuer on this machine.
+/// A mock OIDC issuer on loopback.
 struct Issuer {
     url: String,
-    /// His certificate, which is its own authority.
+    /// The issuer's self-signed certificate, which also serves as its CA.
     certificate_pem: String,
     keys: Arc<Mutex<Vec<Value>>>,
     server: AbortOnDropHandle<()>,
@@ -275,7 +275,7 @@ async fn issuer() -> Issuer {
             });
             let connection = hyper::server::conn::http1::Builder::new();
             let served = connection.serve_connection(TokioIo::new(stream), service);
-            // Who asks has his answer, however it ends.
+            // Connection errors do not matter once the response is sent.
             let _ = served.await;
         }
     });
@@ -319,7 +319,7 @@ async fn oidc_tokens_authenticate_users() {
     let closed = cluster.send(None, "GET", "/version", &[], "").await;
     closed.assert_error(401, "Unauthorized", "");
 
-    // One with faults changes nothing.
+    // An invalid configuration changes nothing.
     let mut wrong = file.clone();
     wrong["jwt"][0]["issuer"]["audiences"] = json!([]);
     let errors = cluster
@@ -333,7 +333,7 @@ async fn oidc_tokens_authenticate_users() {
     );
     bearer(&cluster, &eve).await.ok();
 
-    // The issuer takes another key.
+    // The issuer rotates its key.
     let joe = second.token(&issuer.url, "joe");
     bearer(&cluster, &joe)
         .await
@@ -344,7 +344,7 @@ async fn oidc_tokens_authenticate_users() {
         .await
         .assert_error(401, "Unauthorized", "");
 
-    // When he is gone, the keys that he has shown stay good, also for who reads the file again.
+    // Cached keys stay valid while the issuer is down, even after a configuration reload.
     issuer.server.abort();
     cluster
         .api

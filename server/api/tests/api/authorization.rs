@@ -1,4 +1,4 @@
-//! Who may do what.
+//! Tests for authorization: RBAC, the Node authorizer, access reviews and service account tokens.
 
 use serde_json::{Value, json};
 use trireme_api::{Identity, NODES};
@@ -55,7 +55,7 @@ async fn role_binding_changes_take_effect_immediately() {
         .as_user(&eve, "GET", PODS, Value::Null)
         .await
         .assert_error(403, "Forbidden", "");
-    // Everyone who is someone finds out what there is.
+    // Every authenticated user can use discovery.
     cluster
         .as_user(&eve, "GET", "/apis", Value::Null)
         .await
@@ -187,7 +187,7 @@ async fn node_can_access_only_its_own_objects() {
         .as_user(&node, "GET", "/api/v1/pods", Value::Null)
         .await
         .assert_error(403, "Forbidden", "");
-    // Where policies mean pods by their labels, nodes have to know whom.
+    // Nodes can list pods and namespaces while a NetworkPolicy selects peers by label.
     let policies = "/apis/networking.k8s.io/v1/namespaces/default/networkpolicies";
     let allow = json!({"metadata": {"name": "allow"},
         "spec": {"podSelector": {}, "ingress": [{"from": [{"podSelector": {}}]}]}});
@@ -373,7 +373,7 @@ async fn service_account_token_is_valid_until_account_is_deleted() {
         )
         .await
         .ok();
-    // Others ask about it, or verify it themselves.
+    // Other services can check the token with a TokenReview, or verify it with the JWKS.
     let reviews = "/apis/authentication.k8s.io/v1/tokenreviews";
     let review = async |token: &str, audiences: Value| {
         let token_review = json!({"spec": {"token": token, "audiences": audiences}});
@@ -403,7 +403,7 @@ async fn service_account_token_is_valid_until_account_is_deleted() {
             .unwrap()
             .ends_with("/openid/v1/jwks")
     );
-    // A coordinate has 32 bytes: 43 characters.
+    // A 32-byte coordinate is 43 base64url characters.
     assert_eq!(keys["keys"][0]["x"].as_str().unwrap().len(), 43);
     assert_eq!(keys["keys"][0]["y"].as_str().unwrap().len(), 43);
 

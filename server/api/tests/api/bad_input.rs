@@ -1,4 +1,4 @@
-//! Everything malformed gets Kubernetes' own code, reason and words, and changes nothing.
+//! Tests that invalid requests get the same code, reason and message as in Kubernetes, and change nothing.
 
 use serde_json::{Value, json};
 

@@ -1,4 +1,4 @@
-//! One API over one replica in a temporary directory.
+//! Test fixture: one API server on a single replica in a temporary directory.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use trireme_api::{Api, ApiConfig, Body, ExternalPlugins, GrpcServices, Identity, Limits, MASTERS};
 use trireme_raft::{Member, Replica, ReplicaConfig};
 
-/// Longest that anything in these tests may take.
+/// Timeout for any single operation in these tests.
 pub const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub struct Cluster {
@@ -91,7 +91,7 @@ impl Cluster {
         Cluster::with_admission_plugins(ExternalPlugins::default(), adjust).await
     }
 
-    /// One whose writes pass these stages too.
+    /// Starts a cluster with additional external admission plugins.
     pub async fn with_admission_plugins(
         plugins: ExternalPlugins,
         adjust: impl FnOnce(&mut ApiConfig),
@@ -135,7 +135,7 @@ impl Cluster {
             .unwrap()
     }
 
-    /// A request as it is, with headers as pairs.
+    /// Sends a request with the given headers and raw body.
     pub async fn send(
         &self,
         identity: Option<Identity>,
@@ -203,7 +203,7 @@ impl Cluster {
         self.patch(&path, "apply-patch+yaml", body).await
     }
 
-    /// The lines of an open watch.
+    /// Opens a watch and returns its event stream.
     pub async fn watch(&self, path: &str) -> WatchEvents {
         let request = Request::builder().uri(path).body(Bytes::new()).unwrap();
         let response = self.raw(Some(admin()), request).await;
@@ -221,7 +221,7 @@ pub struct WatchEvents {
 }
 
 impl WatchEvents {
-    /// The next event's type and object; `None` at the end.
+    /// Returns the next event's type and object, or `None` when the watch ends.
     pub async fn next(&mut self) -> Option<(String, Value)> {
         loop {
             if let Some(end) = self.buffer.iter().position(|byte| *byte == b'\n') {
@@ -241,7 +241,7 @@ impl WatchEvents {
         }
     }
 
-    /// The next event as `TYPE name`.
+    /// Returns the next event, formatted as `TYPE name`.
     pub async fn next_summary(&mut self) -> String {
         match self.next().await {
             Some((event_type, object)) => format!(

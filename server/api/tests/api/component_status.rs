@@ -1,4 +1,4 @@
-//! What Kubernetes has as objects and the servers do in their own way; and what is not served at all.
+//! Tests for ComponentStatus, legacy bindings, unserved APIs and protobuf-only clients.
 
 use serde_json::json;
 use trireme_model::protobuf;
@@ -26,7 +26,7 @@ async fn component_statuses_report_control_plane_health() {
         json!(["scheduler", "Healthy", "ok", ""])
     );
     assert_eq!(cells("controller-manager")[1], "Healthy");
-    // Its address is this machine's own, which is published to nobody.
+    // The server has a loopback address, which is never published as an endpoint.
     assert_eq!(cells("s1")[1], "Unhealthy");
 }
 

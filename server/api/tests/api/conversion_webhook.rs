@@ -1,4 +1,4 @@
-//! Versions whose objects a webhook converts.
+//! Tests for CRD conversion webhooks.
 
 use std::sync::{Arc, Mutex};
 
@@ -12,12 +12,12 @@ const NEW: &str = "/apis/example.com/v2/tabs";
 
 struct Webhook {
     config: Value,
-    /// How many objects each call had.
+    /// The number of objects in each call.
     calls: Arc<Mutex<Vec<usize>>>,
     _server: Server,
 }
 
-/// What is `size` in the first version is `replicas` in the second.
+/// Converts between `size` in v1 and `replicas` in v2.
 fn convert(mut object: Value, wanted: &str) -> Value {
     let (from, to) = match wanted.ends_with("v2") {
         true => ("size", "replicas"),
@@ -123,7 +123,7 @@ async fn webhook_failure_message_is_returned() {
     let failed = cluster.get(&format!("{NEW}/odd")).await;
     let message = "conversion webhook for example.com/v1, Kind=Tab failed: no odd ones";
     failed.assert_error(500, "", message);
-    // Its own version needs nobody.
+    // Reading the storage version does not call the webhook.
     cluster.get(&format!("{OLD}/odd")).await.ok();
     drop(webhook);
     let unreachable = cluster.get(&format!("{NEW}/odd")).await;

@@ -1,4 +1,4 @@
-//! Definitions, and objects of their kinds.
+//! Tests for CRDs and custom resources.
 
 use serde_json::{Value, json};
 use trireme_state::RangeRequest;
@@ -34,7 +34,7 @@ fn tab(name: &str, spec: Value) -> Value {
 }
 
 impl Cluster {
-    /// Creates a definition, and accepts it as its controller does.
+    /// Creates a CRD and marks it as established, as the CRD controller would.
     pub async fn create_crd(&self, definition: Value) -> Value {
         let mut created = self.call("POST", CRDS, definition).await.ok();
         let condition = |kind: &str| {
@@ -92,7 +92,7 @@ async fn kind_is_served_while_its_crd_exists() {
         finalizers,
         &json!(["customresourcecleanup.apiextensions.k8s.io"])
     );
-    // The server's own finalizer, of a form that is refused to others, is not in the way of further writes.
+    // The server's own finalizer, whose name format is rejected for clients, does not block further writes.
     let labelled = json!({"metadata": {"labels": {"state": "leaving"}}});
     cluster
         .patch(&path, "merge-patch+json", labelled)
@@ -264,7 +264,7 @@ async fn selectable_fields_work_in_field_selectors() {
     assert_eq!(table.ok()["rows"][0]["cells"], json!(["a", "1"]));
 }
 
-/// What is kept of an object.
+/// Returns an object as it is stored.
 fn stored_object(cluster: &Cluster, key: &'static str) -> Value {
     let reply = cluster.replica.range(&RangeRequest {
         start: key.into(),
@@ -300,7 +300,7 @@ async fn write_migrates_object_to_storage_version() {
     assert_eq!(changed["status"]["storedVersions"], json!(["v1", "v2"]));
     let key = "/registry/example.com/tabs/default/a";
     assert_eq!(stored_object(&cluster, key)["apiVersion"], "example.com/v1");
-    // Nothing changes but the form that it is kept in.
+    // A no-op update migrates the object to the new storage version.
     cluster.call("PUT", newer, seen).await.ok();
     assert_eq!(stored_object(&cluster, key)["apiVersion"], "example.com/v2");
 }

@@ -1,4 +1,4 @@
-//! Evictions and the budgets that they take from.
+//! Tests for the eviction API and PodDisruptionBudgets.
 
 use serde_json::{Value, json};
 
@@ -6,7 +6,7 @@ use crate::cluster::{Cluster, PODS, TestResponse, pod};
 
 const BUDGETS: &str = "/apis/policy/v1/namespaces/default/poddisruptionbudgets";
 
-/// Pods that run, ready or not.
+/// Creates running pods with the given `Ready` status.
 async fn running(cluster: &Cluster, names: &[&str], ready: &str) {
     for name in names {
         let mut pod = pod(name);
@@ -18,7 +18,7 @@ async fn running(cluster: &Cluster, names: &[&str], ready: &str) {
     }
 }
 
-/// A budget for them as the controller would count it.
+/// Creates a PDB for the pods, with the status that the controller would compute.
 async fn budget(cluster: &Cluster, name: &str, allowed: u32, healthy: u32) {
     let budget = json!({"metadata": {"name": name}, "spec": {"minAvailable": 2, "selector": {"matchLabels": {"app": "web"}}}});
     cluster.call("POST", BUDGETS, budget).await.ok();
@@ -57,7 +57,7 @@ async fn concurrent_evictions_cannot_exceed_the_budget() {
     let named = budget["status"]["disruptedPods"].as_object().unwrap();
     let evicted = named.keys().next().unwrap();
     assert_eq!(named.len(), 1);
-    // It ends with its grace, and says why.
+    // The evicted pod terminates gracefully and has the `DisruptionTarget` condition.
     let evicted = cluster.get(&format!("{PODS}/{evicted}")).await.ok();
     assert!(evicted["metadata"]["deletionTimestamp"].is_string());
     let conditions = evicted["status"]["conditions"].as_array().unwrap();
@@ -80,7 +80,7 @@ async fn rejected_eviction_reports_its_cause() {
         "TooManyRequests",
         "Cannot evict pod as it would violate",
     );
-    // A budget that changed has to be counted first.
+    // A changed PDB must be processed by the controller before it allows evictions.
     let change = json!({"spec": {"minAvailable": 1}});
     let path = format!("{BUDGETS}/web");
     cluster.patch(&path, "merge-patch+json", change).await.ok();
@@ -89,7 +89,7 @@ async fn rejected_eviction_reports_its_cause() {
         (rejected.code, &rejected.headers["retry-after"]),
         (429, &"10".parse().unwrap())
     );
-    // Two budgets for one pod are nobody's intention.
+    // A pod that is covered by two PDBs cannot be evicted.
     budget(&cluster, "second", 5, 5).await;
     evict(&cluster, "a").await.assert_error(
         500,
@@ -110,7 +110,7 @@ async fn unready_pods_follow_unhealthy_pod_eviction_policy() {
     let path = format!("{BUDGETS}/web");
     cluster.patch(&path, "merge-patch+json", change).await.ok();
     assert_eq!(evict(&cluster, "a").await.code, 201);
-    // Enough others are healthy.
+    // An unready pod can be evicted when enough other pods are healthy.
     let change = json!({"spec": {"unhealthyPodEvictionPolicy": null}, "status": null});
     cluster.patch(&path, "merge-patch+json", change).await.ok();
     let status = json!({"status": {"currentHealthy": 2}});

@@ -1,4 +1,4 @@
-//! The kinds of resource.k8s.io.
+//! Tests for the Dynamic Resource Allocation (DRA) kinds in resource.k8s.io.
 
 use serde_json::{Value, json};
 use trireme_api::Identity;
@@ -25,7 +25,7 @@ fn named(name: &str, spec: Value) -> Value {
     json!({"metadata": {"name": name, "labels": {"test": "yes"}}, "spec": spec})
 }
 
-/// A claim's specification: one request of the class `gpu`, with more.
+/// Returns a ResourceClaim spec with one request for the class `gpu`, extended by the fields in `more`.
 fn claim_spec(mut more: Value) -> Value {
     more["deviceClassName"] = "gpu".into();
     json!({"devices": {"requests": [{"name": "a", "exactly": more}]}})
@@ -60,7 +60,7 @@ async fn expect_event(watches: &mut [WatchEvents], event: &str) {
     }
 }
 
-/// Sets one field of an object or its status: by a patch of that type, or by `PUT`.
+/// Sets one field of an object or its status, using the given patch type or `PUT`.
 async fn change(cluster: &Cluster, path: &str, way: &str, pointer: &str, value: &Value) {
     let old = cluster.get(path).await.ok();
     let fields = pointer[1..].rsplit('/');

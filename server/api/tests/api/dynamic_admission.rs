@@ -1,4 +1,4 @@
-//! Webhooks and policies that users register.
+//! Tests for dynamic admission control: admission webhooks and policies.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -18,7 +18,7 @@ fn map(name: &str) -> Value {
     json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": {"a": "b"}})
 }
 
-/// An AdmissionReview that answers `question`.
+/// Builds the AdmissionReview response to `review`.
 fn respond(review: &Value, mut response: Value) -> Option<Value> {
     response["uid"] = review["request"]["uid"].clone();
     Some(
@@ -32,7 +32,7 @@ fn patched(review: &Value, steps: Value) -> Option<Value> {
     respond(review, response)
 }
 
-/// A webhook for ConfigMaps that `change` makes particular.
+/// Builds a webhook for ConfigMaps, customized by `change`.
 fn webhook(server: &Server, change: impl FnOnce(&mut Value)) -> Value {
     let mut webhook = json!({"name": "maps.example.com", "clientConfig": server.config, "sideEffects": "None",
         "admissionReviewVersions": ["v1"], "rules": [{"operations": ["*"], "apiGroups": [""], "apiVersions": ["v1"],
@@ -139,7 +139,7 @@ async fn webhook_rejections_and_warnings_are_returned() {
     rejected.assert_error(400, "", message);
     let created = cluster.call("POST", MAPS, map("good")).await;
     assert_eq!(created.headers["warning"], "299 - \"look out\"");
-    // Who is registered wrongly can be put right: nobody is asked about that.
+    // Webhook configurations are exempt from admission webhooks, so a broken one can be deleted.
     let path = format!("{GROUP}/validatingwebhookconfigurations/test");
     cluster.call("DELETE", &path, Value::Null).await.ok();
     cluster.call("POST", MAPS, map("bad")).await.ok();
@@ -320,7 +320,7 @@ async fn validating_policy_uses_its_params() {
         .call("POST", MAPS, many.clone())
         .await
         .assert_error(422, "Invalid", message);
-    // The same where it only warns.
+    // With the `Warn` action, the same failure becomes a warning.
     let path = format!("{GROUP}/validatingadmissionpolicybindings/test");
     let warns = json!({"spec": {"validationActions": ["Warn"]}});
     cluster.patch(&path, "merge-patch+json", warns).await.ok();
@@ -342,7 +342,7 @@ async fn mutating_policy_patches_the_object() {
     policy(&cluster, "MutatingAdmissionPolicy", spec, binding).await;
     let created = cluster.call("POST", MAPS, map("a")).await.ok();
     assert_eq!(created["metadata"]["labels"], json!({"by": "admin"}));
-    // The same policy under its older name.
+    // The policy is also served as v1beta1.
     let old = "/apis/admissionregistration.k8s.io/v1beta1/mutatingadmissionpolicies/test";
     let served = cluster.get(old).await.ok();
     assert_eq!(served["apiVersion"], "admissionregistration.k8s.io/v1beta1");

@@ -1,4 +1,4 @@
-//! Priority and fairness: who begins, who waits, and who is asked to come again.
+//! Tests for API Priority and Fairness: dispatching, queueing and rejection.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -15,7 +15,7 @@ fn user(name: &str) -> Identity {
     Identity::new(name, [""; 0])
 }
 
-/// Lets these users do everything.
+/// Grants cluster-admin to the users.
 async fn allow(cluster: &Cluster, users: &[&str]) {
     let rbac = "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings";
     let subject = |name: &&str| json!({"apiGroup": "rbac.authorization.k8s.io", "kind": "User", "name": name});
@@ -32,7 +32,7 @@ async fn metrics(cluster: &Cluster) -> String {
     }
 }
 
-/// A number of one schema at its level; `None` where it is not in force.
+/// Returns a flow control metric for a FlowSchema and priority level, or `None` if the schema is not active.
 async fn metric_value(cluster: &Cluster, name: &str, level: &str, schema: &str) -> Option<u64> {
     let row = format!(
         "apiserver_flowcontrol_{name}{{priority_level=\"{level}\",flow_schema=\"{schema}\"}} "
@@ -42,7 +42,8 @@ async fn metric_value(cluster: &Cluster, name: &str, level: &str, schema: &str) 
     Some(value.parse().unwrap())
 }
 
-/// Makes a user's requests ones that are refused where there is no seat; answers with the uid of the schema that says so.
+/// Assigns a user to the `catch-all` level, which rejects requests instead of queueing them. Returns the UID of the new
+/// FlowSchema.
 pub async fn assign_to_catch_all(cluster: &Cluster, name: &str) -> String {
     let every = json!(["*"]);
     let schema = json!({"metadata": {"name": name}, "spec": {
@@ -85,7 +86,7 @@ async fn excess_requests_get_429_with_retry_after() {
     );
     let sample = "apiserver_flowcontrol_rejected_requests_total{priority_level=\"catch-all\",flow_schema=\"eve\",reason=\"concurrency-limit\"} 1";
     assert!(metrics(&cluster).await.contains(sample));
-    // What the cluster itself and its administrators do is never refused.
+    // Requests from system components and administrators are exempt.
     cluster.call("POST", PODS, pod("a")).await.ok();
 }
 
@@ -125,7 +126,7 @@ async fn default_flow_schemas_and_levels_exist() {
     assert_eq!(rows.len(), 8);
     let expected = json!(["workload-low", "Limited", 100, 128, 6, 50]);
     assert_eq!(json!(cells(&rows, "workload-low")[..6]), expected);
-    // The last resort cannot be taken away.
+    // The spec of the mandatory `catch-all` FlowSchema cannot be changed.
     let path = format!("{GROUP}/flowschemas/catch-all");
     let patch = json!({"spec": {"matchingPrecedence": 7}});
     cluster
@@ -146,7 +147,7 @@ async fn cancelled_request_releases_its_seat() {
         let level = "global-default";
         metric_value(&cluster, "current_executing_requests", level, level).await
     };
-    // Waits for a version that never comes.
+    // This request blocks, waiting for a resourceVersion that is never reached.
     let path = format!("{CONFIG_MAPS}?resourceVersion=999999999");
     let eve = user("eve");
     let mut request = Box::pin(cluster.as_user(&eve, "GET", &path, Value::Null));
@@ -157,7 +158,7 @@ async fn cancelled_request_releases_its_seat() {
     assert_eq!(executing().await, Some(0));
 }
 
-/// Counted in answers, not in seconds: the bound holds on whatever machine.
+/// Measures the delay in completed requests rather than seconds, so that the bound holds on any machine.
 #[tokio::test]
 async fn flooding_client_does_not_starve_another() {
     const LOOPS: usize = 250;
@@ -195,7 +196,7 @@ async fn flooding_client_does_not_starve_another() {
             .await
             .ok();
         let meanwhile = completed.load(Ordering::Acquire) - before;
-        // In one line with them it would be behind nearly all.
+        // In a single FIFO queue, the request would wait behind nearly all of them.
         assert!(
             meanwhile < LOOPS / 2,
             "{meanwhile} requests completed first"

@@ -1,4 +1,4 @@
-//! Ingresses over REST: whose they become, and what their authors are told.
+//! Tests for Ingress admission: class assignment, warnings and host ownership.
 
 use serde_json::{Value, json};
 
@@ -79,7 +79,7 @@ async fn dangling_references_produce_warnings() {
             "{actual} does not contain {wanted}"
         );
     }
-    // What another controller serves is its own business.
+    // An Ingress served by another controller gets no warnings.
     let class =
         json!({"metadata": {"name": "nginx"}, "spec": {"controller": "k8s.io/ingress-nginx"}});
     cluster.call("POST", CLASSES, class).await.ok();
@@ -170,7 +170,7 @@ async fn only_a_new_cluster_enforces_host_ownership() {
     set(owners, "a.test=shop,\r\n*.b.test=bank".into())
         .await
         .ok();
-    // As an earlier release left it.
+    // Simulate a cluster created by an earlier release.
     set(MODE, Value::Null).await.ok();
     cluster.api.ensure_bootstrap().await.unwrap();
     assert_eq!(annotation(&cluster, SETTINGS, MODE).await, Value::Null);
@@ -208,7 +208,7 @@ async fn admission_records_when_a_host_was_claimed() {
     let claims = annotation(&cluster, &a, CLAIMS).await;
     assert_eq!(claims, json!([{"host": "new.test", "revision": added}]));
 
-    // A replacement in the same namespace inherits both.
+    // A replacement Ingress in the same namespace inherits both claims.
     cluster
         .call("POST", INGRESSES, for_hosts("b", &["old.test", "new.test"]))
         .await

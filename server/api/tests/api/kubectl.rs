@@ -1,4 +1,4 @@
-//! What kubectl asks for, or shows, that other clients do not.
+//! Tests for behaviour that mainly kubectl uses or displays.
 
 use serde_json::{Value, json};
 

@@ -1,4 +1,4 @@
-//! Lists: pages of one revision, versions, compaction.
+//! Tests for lists: consistent pagination, resource versions and compaction.
 
 use std::collections::BTreeSet;
 
@@ -35,7 +35,7 @@ async fn pages_are_consistent_under_concurrent_writes() {
     let mut next = token(&first);
     let mut round = 0;
     while let Some(token) = next {
-        // Between the pages: one behind, one ahead, one changed, one new.
+        // Delete and create objects between pages. The list must not see these changes.
         cluster
             .call(
                 "DELETE",

@@ -1,4 +1,4 @@
-//! The API against a real replica of one member.
+//! Integration tests of the API server against a real single-member replica.
 
 mod admission;
 mod admission_plugins;

@@ -1,4 +1,4 @@
-//! Istio's kinds through the API, and what the mesh does to pods.
+//! Tests for Istio resources in the API, sidecar injection and the default gateways.
 
 use serde_json::{Value, json};
 
@@ -77,7 +77,7 @@ async fn object_is_served_in_every_version() {
         assert_eq!(list["kind"], "VirtualServiceList");
         assert_eq!(list["items"][0]["spec"], created["spec"]);
     }
-    // Watched in one version, changed in another.
+    // Watch the object in one API version and change it in another.
     let mut watch = cluster
         .watch(&format!(
             "{}?watch=true&resourceVersion={}",
@@ -163,14 +163,14 @@ async fn deprecated_fields_are_converted_with_a_warning() {
         })
     };
     assert_eq!(created.body["spec"]["trafficPolicy"], wanted(1));
-    // What is written again in the old spelling replaces what was stored in the new one.
+    // A write that uses the deprecated field replaces the value stored in the current one.
     let patch = json!({"spec": {"trafficPolicy": {"outlierDetection": {"consecutiveErrors": 3}}}});
     let patched = cluster.patch(&item, "merge-patch+json", patch).await;
     assert_eq!(warnings(&patched).len(), 1);
     assert_eq!(patched.ok()["spec"]["trafficPolicy"], wanted(3));
     let applied = cluster.apply(&item, "k", true, rule(5)).await;
     assert_eq!(applied.ok()["spec"]["trafficPolicy"], wanted(5));
-    // The same again changes nothing.
+    // Repeating the apply is a no-op.
     let before = cluster.replica.revision();
     cluster.apply(&item, "k", true, rule(5)).await.ok();
     assert_eq!(cluster.replica.revision(), before);
@@ -239,7 +239,7 @@ async fn status_is_a_separate_subresource() {
         .ok();
     assert_eq!(patched["status"], status["status"]);
     assert_eq!(patched["metadata"]["generation"], 1);
-    // A write of the rest leaves it.
+    // An update of the main resource preserves the status.
     let changed = cluster
         .call("PUT", &item, virtual_service("v1", 10))
         .await
@@ -307,7 +307,7 @@ async fn discovery_lists_three_versions_and_prefers_v1() {
         .filter_map(|each| each["name"].as_str())
         .collect();
     assert!(names.contains(&"envoyfilters") && names.contains(&"gateways/status"));
-    // Old clients check objects against this document: old spellings have a place in it.
+    // Older clients validate against OpenAPI v2, so it must include the deprecated fields.
     let document = cluster.get("/openapi/v2").await.ok();
     let definitions = &document["definitions"];
     let policy = &definitions["io.istio.networking.TrafficPolicy"]["properties"];
@@ -358,7 +358,7 @@ async fn pods_are_injected_in_labelled_namespaces() {
     assert_eq!(proxy["restartPolicy"], "Always");
     assert_eq!(proxy["imagePullPolicy"], "IfNotPresent");
     assert_eq!(created["status"]["qosClass"], "Burstable");
-    // It gets what every container gets.
+    // The proxy gets the service account token mount like any other container.
     let mounts: Vec<&str> = proxy["volumeMounts"]
         .as_array()
         .unwrap()
@@ -374,7 +374,7 @@ async fn pods_are_injected_in_labelled_namespaces() {
             "/var/run/secrets/kubernetes.io/serviceaccount"
         ]
     );
-    // A copy of it does not get a second one.
+    // A copy of an injected pod is not injected again.
     let mut again = created.clone();
     again["metadata"] = json!({"name": "again"});
     let again = cluster.call("POST", PODS, again).await.ok();
@@ -421,7 +421,7 @@ async fn every_cluster_has_its_gateways() {
     assert_eq!(container["args"], json!(["proxy", "router"]));
     assert_eq!(container["image"], "trireme.local/proxy");
     assert!(container.get("restartPolicy").is_none());
-    // Its pods are taken as they are, also where the namespace asks for proxies.
+    // Gateway pods are not injected, even if the namespace enables injection.
     let mut created = pod("gateway");
     created["metadata"]["labels"] = template["metadata"]["labels"].clone();
     created["spec"] = template["spec"].clone();
@@ -433,7 +433,7 @@ async fn every_cluster_has_its_gateways() {
         .await
         .ok();
     assert!(mesh["data"]["mesh"].as_str().unwrap().contains("ALLOW_ANY"));
-    // Again at the next start: what users changed stays.
+    // Running bootstrap again preserves user changes.
     cluster
         .patch(
             &format!("{deployments}/istio-ingressgateway"),
@@ -483,7 +483,7 @@ async fn mesh_token_is_valid_only_for_xds() {
         .send(None, "GET", PODS, &headers, "")
         .await
         .assert_error(401, "Unauthorized", "");
-    // Past authentication: this cluster serves no xDS, so the path is unknown.
+    // Authentication succeeds. This cluster serves no xDS, so the path is then not found.
     let stream = "/envoy.service.discovery.v3.AggregatedDiscoveryService/StreamAggregatedResources";
     let response = cluster.send(None, "POST", stream, &headers, "").await;
     assert_ne!(response.code, 401, "{}", response.body);
@@ -533,7 +533,7 @@ async fn dangling_references_produce_warnings() {
             "299 - \"spec.http[0].route[1].destination.subset: Referenced host+subset in destinationrule not found: \\\"{host}+v2\\\"\""
         )]
     );
-    // Another object for the same host.
+    // A second VirtualService for the same host.
     object["metadata"]["name"] = "other".into();
     object["spec"]["hosts"] = json!([host]);
     object["spec"]["http"] = json!([{"route": [{"destination": {"host": "b"}}]}]);

@@ -1,4 +1,4 @@
-//! The life of objects: made, changed, applied, deleted.
+//! Tests for the object lifecycle: create, update, patch, apply and delete.
 
 use std::sync::Arc;
 
@@ -563,7 +563,7 @@ async fn create_on_update_matches_kubernetes() {
             .await
             .assert_error(404, "NotFound", "\"c\" not found");
     }
-    // Who names a uid means the object that had it.
+    // A PUT with a UID refers to that specific object, so it does not create one.
     let mut gone = lease.clone();
     gone["metadata"]["name"] = "gone".into();
     gone["metadata"]["uid"] = "u".into();
@@ -571,7 +571,7 @@ async fn create_on_update_matches_kubernetes() {
         .call("PUT", &format!("{leases}/gone"), gone)
         .await
         .assert_error(409, "Conflict", "Precondition failed: UID");
-    // A lease is replaced only by who knows which.
+    // Updating a Lease requires a resourceVersion.
     let unconditional = json!({"metadata": {"name": "l"}, "spec": {"holderIdentity": "b"}});
     cluster
         .call("PUT", &format!("{leases}/l"), unconditional)

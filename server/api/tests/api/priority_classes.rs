@@ -1,4 +1,4 @@
-//! PriorityClasses, and what pods get from them.
+//! Tests for PriorityClasses and the Priority admission plugin.
 
 use serde_json::{Value, json};
 

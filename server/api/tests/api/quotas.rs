@@ -1,4 +1,4 @@
-//! What a namespace allows: ResourceQuota and LimitRange.
+//! Tests for ResourceQuota and LimitRange admission.
 
 use serde_json::{Value, json};
 
@@ -8,7 +8,7 @@ const QUOTAS: &str = "/api/v1/namespaces/default/resourcequotas";
 const LIMITS: &str = "/api/v1/namespaces/default/limitranges";
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
-/// A quota that is in force: as the controller would, somebody has to take its limits over.
+/// Creates a quota and activates it by copying its limits to the status, as the quota controller would.
 async fn quota(cluster: &Cluster, name: &str, hard: Value) -> Value {
     let quota = json!({"metadata": {"name": name}, "spec": {"hard": hard}});
     cluster.call("POST", QUOTAS, quota).await.ok();
@@ -89,13 +89,13 @@ async fn quota_usage_is_recomputed_on_status_writes() {
         .ok();
     let two = json!({"cpu": "1", "pods": "2", "services.nodeports": "0"});
     assert_eq!(used(&cluster, "all").await, two);
-    // From before the second pod, as a controller's view may be.
+    // A status from before the second pod, as a controller with a stale cache might write.
     let stale = json!({"hard": hard, "used": one});
     assert_eq!(status(&cluster, "all", stale.clone()).await, two);
     let path = format!("{PODS}/early");
     cluster.call("DELETE", &path, Value::Null).await.ok();
     assert_eq!(status(&cluster, "all", stale).await, one);
-    // A Service that grows is another one.
+    // An update that adds node ports to a Service is charged to the quota.
     let service = json!({"metadata": {"name": "s"}, "spec": {"ports": [{"port": 80}]}});
     cluster.call("POST", SERVICES, service).await.ok();
     let grow = |ports: Value| json!({"spec": {"type": "NodePort", "ports": ports}});
@@ -118,7 +118,7 @@ async fn quota_takes_effect_once_its_status_is_set() {
     let cluster = Cluster::start().await;
     let quota = json!({"metadata": {"name": "new"}, "spec": {"hard": {"configmaps": "5"}}});
     cluster.call("POST", QUOTAS, quota).await.ok();
-    // As in Kubernetes, it is in force when the controller has seen it.
+    // As in Kubernetes, a quota takes effect only after the controller has processed it.
     let first = config_map("a", "1");
     cluster.call("POST", CONFIG_MAPS, first).await.ok();
     let counted = status(&cluster, "new", json!({"hard": {"configmaps": "1"}})).await;

@@ -1,4 +1,4 @@
-//! Runtime classes and what pods get from them; Ingresses in both versions, and their default class.
+//! Tests for RuntimeClass admission, Ingress API versions and the default IngressClass.
 
 use serde_json::{Value, json};
 

@@ -1,4 +1,4 @@
-//! Kinds that come and go while requests run: nobody sees half a table.
+//! Tests that the set of served kinds is replaced atomically while requests are running.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -46,7 +46,7 @@ fn duplicate_kind_name_is_rejected() {
     );
 }
 
-/// What discovery and OpenAPI say of the group, which has to be all of one table.
+/// Returns the group's discovery and OpenAPI documents. Each must reflect a single set of kinds.
 async fn documents(cluster: &Cluster) -> [Value; 2] {
     let resources = cluster.get(GROUP).await.ok();
     let schemas = cluster.get("/openapi/v3/apis/example.com/v1").await.ok();
@@ -58,7 +58,7 @@ async fn served_kinds_are_replaced_atomically_under_load() {
     const OBJECTS: usize = 60;
     let cluster = Arc::new(Cluster::start().await);
     let tab = || definition("crontabs", "CronTab");
-    // What is created needs its definition, whatever the table says.
+    // Creating an object requires a stored CRD, regardless of the served kinds.
     cluster.create_crd(crd_json("crontabs", "CronTab")).await;
     let one = Arc::new(Kinds::with(&[tab()]).unwrap());
     let two = Arc::new(Kinds::with(&[tab(), definition("widgets", "Widget")]).unwrap());
@@ -67,7 +67,7 @@ async fn served_kinds_are_replaced_atomically_under_load() {
     cluster.api.serve_kinds(one.clone());
     let before = documents(&cluster).await;
     assert_ne!(before, after);
-    // What `kubectl explain` is expected to say of any object.
+    // `kubectl explain` expects this description on every object's metadata.
     let described = &before[1]["components"]["schemas"]["com.example.v1.CronTab"];
     let metadata = described["properties"]["metadata"]["description"].to_string();
     assert!(
@@ -102,7 +102,7 @@ async fn served_kinds_are_replaced_atomically_under_load() {
                     );
                     seen[index] += 1;
                 }
-                // Nothing above ever waits, and who shares this thread may have yielded to it.
+                // Nothing above yields, so let the other tasks on this thread run.
                 tokio::task::yield_now().await;
             }
             seen

@@ -1,4 +1,4 @@
-//! Addresses and ports belong to one Service at a time.
+//! Tests for Service IP and node port allocation, ServiceCIDRs and IPAddresses.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ fn service(name: &str, spec: Value) -> Value {
 
 #[tokio::test]
 async fn racing_services_get_different_addresses_and_ports() {
-    // Ten ports and thirteen addresses for six services that race.
+    // Six Services race for ten node ports and thirteen IPs.
     let cluster = Cluster::with(|config| {
         config.service_cidr = "10.43.0.0/28".into();
         config.node_port_range = 30000..=30009;
@@ -238,7 +238,7 @@ async fn secondary_ip_is_allocated_and_released() {
         .await
         .assert_error(422, "Invalid", "not in the valid range");
 
-    // One that goes back to one family gives the other's address away.
+    // Downgrading to single-stack releases the secondary IP.
     let path = format!("{SERVICES}/a");
     let policy = |policy: &str| json!({"spec": {"ipFamilyPolicy": policy}});
     let patch = async |body: Value| cluster.patch(&path, "merge-patch+json", body).await;
@@ -247,7 +247,7 @@ async fn secondary_ip_is_allocated_and_released() {
     assert_eq!(families(&single), json!(["SingleStack", ["IPv4"]]));
     let free = cluster.call("POST", SERVICES, named("b", "10.43.0.8"));
     free.await.ok();
-    // And gets another when it wants both again.
+    // Upgrading to dual-stack again allocates a new one.
     let again = patch(policy("PreferDualStack")).await.ok();
     let addresses = again["spec"]["clusterIPs"].as_array().unwrap();
     assert_eq!((addresses.len(), &addresses[0]), (2, &json!("10.43.0.9")));
@@ -269,7 +269,7 @@ async fn single_stack_cluster_rejects_required_dual_stack() {
     );
 }
 
-/// Writes the status that says that a Service has an address out of a pool.
+/// Writes the status that assigns a load balancer IP from a pool to a Service.
 async fn assign(cluster: &Cluster, name: &str, address: &str) -> TestResponse {
     let condition = json!({"type": "AddressFromPool", "status": "True", "reason": "Assigned",
         "message": "", "lastTransitionTime": "2030-01-01T00:00:00Z"});
@@ -286,7 +286,7 @@ async fn pool_address_is_exclusive_to_one_service() {
         let created = service(name, json!({"type": "LoadBalancer"}));
         cluster.call("POST", SERVICES, created).await.ok();
     }
-    // Two leaders that have not heard of each other choose the same.
+    // Simulate two leaders that pick the same IP without seeing each other's write.
     let (one, other) = tokio::join!(
         assign(&cluster, "a", "192.0.2.7"),
         assign(&cluster, "b", "192.0.2.7")
@@ -301,13 +301,13 @@ async fn pool_address_is_exclusive_to_one_service() {
     let message = format!("192.0.2.7 is already allocated to service default/{winner}");
     let again = assign(&cluster, loser, "192.0.2.7").await;
     again.assert_error(409, "Conflict", &message);
-    // It is free when its Service has another one, and when that is gone.
+    // The IP is released when its Service gets a different one or is deleted.
     assign(&cluster, winner, "192.0.2.8").await.ok();
     assign(&cluster, loser, "192.0.2.7").await.ok();
     let path = format!("{SERVICES}/{winner}");
     cluster.call("DELETE", &path, Value::Null).await.ok();
     assign(&cluster, "c", "192.0.2.8").await.ok();
-    // The nodes' addresses are everybody's.
+    // Node addresses are not from a pool and can be shared.
     for name in [loser, "c"] {
         let status = json!({"status": {
             "conditions": null, "loadBalancer": {"ingress": [{"ip": "192.0.2.20"}]}}});
@@ -323,7 +323,7 @@ async fn unmatched_selector_or_port_produces_warning() {
         let ports = json!([{"port": 80, "targetPort": port}]);
         json!({"selector": {"app": app}, "ports": ports})
     };
-    // Its pods come later, in the same manifest.
+    // No warning: the pods may follow later in the same manifest.
     let first = service("first", to("first", "http"));
     let created = cluster.call("POST", SERVICES, first).await;
     assert_eq!(warnings(&created), [""; 0]);
@@ -353,7 +353,7 @@ async fn unmatched_selector_or_port_produces_warning() {
     );
     assert_eq!(change(to("web", "http")).await, "");
     assert!(change(to("gone", "http")).await.contains("app=gone"));
-    // Nothing new: the condition goes on telling.
+    // An unrelated update does not repeat the warning. The condition keeps reporting the problem.
     let labels = json!({"metadata": {"labels": {"a": "b"}}});
     let changed = cluster.patch(&path, "merge-patch+json", labels).await;
     assert_eq!(warnings(&changed), [""; 0]);

@@ -1,4 +1,4 @@
-//! Claims, volumes and classes over REST: what the server adds, what a node may see of them, what is refused.
+//! Tests for PVCs, PersistentVolumes and StorageClasses: defaulting, expansion and node access.
 
 use serde_json::{Value, json};
 use trireme_api::{Identity, NODES};

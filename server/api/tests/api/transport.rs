@@ -1,4 +1,4 @@
-//! The same API over sockets: TLS, HTTP/1.1, HTTP/2 and gRPC on one port.
+//! Tests of the API over real sockets: TLS, HTTP/1.1, HTTP/2 and gRPC on one port.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -178,7 +178,7 @@ impl TestServer {
             .unwrap()
     }
 
-    /// A gRPC channel over one connection.
+    /// Returns a gRPC channel that uses a single connection.
     async fn channel(&self, client: Option<&Pair>) -> Channel {
         let mut stream = Some(TokioIo::new(self.dial(client, true).await));
         let connector = tower::service_fn(move |_| {
@@ -254,7 +254,7 @@ async fn both_http_versions_carry_the_certificates_identity() {
             (413, Some("RequestEntityTooLarge"))
         );
     }
-    // A certificate of another authority does not get as far as a request.
+    // A certificate from an untrusted CA fails the TLS handshake.
     let untrusted = TestCa::new().issue("root", "system:masters");
     let rejected = tokio::spawn(async move {
         served
@@ -445,7 +445,7 @@ async fn grpc_matches_rest_semantics() {
         tonic::Code::PermissionDenied
     );
 
-    // Health needs no identity.
+    // The health service allows anonymous calls.
     let mut health = tonic_health::pb::health_client::HealthClient::new(served.channel(None).await);
     let serving = health
         .check(tonic_health::pb::HealthCheckRequest::default())
@@ -503,7 +503,7 @@ async fn grpc_binds_many_pods_in_one_call() {
         decode(refusal)["code"].as_u64().unwrap()
     });
     let mut codes: Vec<u64> = codes.collect();
-    // One of the two nodes gets the pod, whichever was faster.
+    // Exactly one of the two competing bindings succeeds, in either order.
     codes.sort_unstable();
     assert_eq!(codes, [0, 0, 404, 409]);
     let path = format!("{PODS}/b");
@@ -598,7 +598,7 @@ async fn idle_anonymous_client_is_disconnected() {
     use tokio::io::AsyncReadExt;
     let limit = std::time::Duration::from_millis(500);
     let served = serve(|config| config.limits.header_timeout = limit).await;
-    // No handshake, and a handshake without a request.
+    // Test a client that sends no handshake, then one that sends no request after the handshake.
     let mut silent = tokio::net::TcpStream::connect(served.address)
         .await
         .unwrap();
@@ -613,7 +613,7 @@ async fn idle_anonymous_client_is_disconnected() {
             .unwrap()
             .ok();
     }
-    // A known client may keep a connection ready.
+    // An authenticated client may keep an idle connection open.
     let admin = served.ca.issue("root", "system:masters");
     let channel = served.channel(Some(&admin)).await;
     tokio::time::sleep(limit * 3).await;
@@ -658,7 +658,7 @@ impl tower::Service<http::Request<tonic::body::Body>> for Stalled {
 async fn unread_request_bodies_do_not_block_their_http2_connection() {
     use futures_util::StreamExt as _;
     const STALLED_STREAMS: usize = 16;
-    /// Of 16 KiB each: they fit in one stream window.
+    /// Number of 16 KiB chunks per stream. Together they fit in one stream window.
     const CHUNKS: usize = 12;
 
     let served = serve(|config| config.extra_grpc = config.extra_grpc.clone().with(Stalled)).await;
@@ -674,7 +674,7 @@ async fn unread_request_bodies_do_not_block_their_http2_connection() {
     let exchange = async {
         let mut stalled = Vec::new();
         for _ in 0..STALLED_STREAMS {
-            // The client takes another chunk only when it has window for the one before.
+            // The client pulls the next chunk only when it has flow control window for the previous one.
             let (progress, mut taken) = tokio::sync::watch::channel(0);
             let chunks = futures_util::stream::repeat(Bytes::from_static(&[0; 16 * 1024]));
             let frames = chunks.map(move |chunk| {

@@ -1,4 +1,5 @@
-//! What is accepted is done, or refused.
+//! Tests that accepted settings are enforced and unsupported ones rejected: Pod Security, user namespaces,
+//! NodeRestriction and bound tokens.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -12,7 +13,7 @@ const NODES_PATH: &str = "/api/v1/nodes";
 
 pub fn warnings(response: &TestResponse) -> Vec<String> {
     let all = response.headers.get_all("warning").iter();
-    // 299 - "text"
+    // Header values have the form `299 - "text"`.
     all.map(|value| value.to_str().unwrap().replace("\\\"", "'"))
         .collect()
 }
@@ -54,7 +55,7 @@ async fn pod_security_labels_are_enforced() {
         ),
         "{reported:?}"
     );
-    // What makes pods is let in with a word about them.
+    // A workload with a violating pod template is admitted with a warning.
     let deployments = "/apis/apps/v1/namespaces/n/deployments";
     let mut web = deployment("web");
     web["spec"]["template"]["spec"] = host_network_pod["spec"].clone();
@@ -223,7 +224,7 @@ async fn node_cannot_set_restricted_labels() {
         .patch(&path, "merge-patch+json", labelled)
         .await
         .ok();
-    // What others gave it may stay, and is not the node's to take off.
+    // A node may keep a restricted label that an administrator set, but may not remove it.
     let mut own = cluster.get(&path).await.ok();
     own["metadata"]["labels"]["disk"] = "nvme".into();
     cluster.as_user(&node, "PUT", &path, own.clone()).await.ok();
@@ -269,7 +270,7 @@ async fn node_can_create_mirror_pods() {
         "Forbidden",
         "a mirror pod may not reference serviceaccounts",
     );
-    // Nobody makes a mirror of a pod, or another pod of a mirror.
+    // The mirror pod annotation cannot be removed or changed.
     let path = format!("{PODS}/web-n1");
     let other = json!({"metadata": {"annotations": {"kubernetes.io/config.mirror": null}}});
     let response = cluster.patch(&path, "merge-patch+json", other).await;
@@ -310,7 +311,7 @@ async fn bound_token_is_invalidated_with_its_object() {
         let lifetime = claims["exp"].as_i64().unwrap() - claims["iat"].as_i64().unwrap();
         (token, lifetime)
     };
-    // A pod's own token, and any other.
+    // Only an automounted pod token gets the extended lifetime.
     assert_eq!(request_token("Pod", "p", 3607).await.1, 365 * 24 * 3600);
     assert_eq!(request_token("Pod", "p", 3600).await.1, 3600);
     let nodes = "/api/v1/nodes";

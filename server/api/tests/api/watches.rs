@@ -1,4 +1,4 @@
-//! Watches: in order, without gap or repeat, for each watcher what it selected.
+//! Tests for watches: ordering, no gaps or duplicates, selectors and bookmarks.
 
 use serde_json::{Value, json};
 use trireme_state::Command;
@@ -47,7 +47,7 @@ async fn watch_resumes_from_list_resource_version() {
     assert_eq!(deleted["data"], changed["data"]);
     assert!(version(&deleted) > version(&changed));
 
-    // From any version in between, the rest comes again.
+    // A watch from an intermediate resourceVersion replays the remaining events.
     let mut again = cluster
         .watch(&format!(
             "{CONFIG_MAPS}?watch=true&resourceVersion={}",

@@ -1,4 +1,4 @@
-//! A webhook as a server of its own, which signs its certificate itself, as many do.
+//! A mock webhook server. Like many real webhooks, it uses a self-signed certificate.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -16,13 +16,13 @@ use serde_json::{Value, json};
 use tokio_util::task::AbortOnDropHandle;
 
 pub struct Server {
-    /// The `clientConfig` that leads here.
+    /// The `clientConfig` that points to this server.
     pub config: Value,
     _server: AbortOnDropHandle<()>,
 }
 
 impl Server {
-    /// Answers questions as it is told; where it is told nothing, never.
+    /// Starts a server that responds with the result of `respond`, or hangs if that returns `None`.
     pub async fn start(respond: impl Fn(Value) -> Option<Value> + Send + Sync + 'static) -> Server {
         let key = KeyPair::generate().unwrap();
         let params = CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap();
@@ -60,7 +60,7 @@ impl Server {
                             Ok::<_, Infallible>(Response::new(body))
                         }
                     });
-                    // It ends when the API has its answer.
+                    // The connection closes when the API server has its response.
                     let _ = hyper::server::conn::http1::Builder::new()
                         .serve_connection(TokioIo::new(stream), service)
                         .await;

@@ -1,5 +1,5 @@
-//! The pods behind a Service, with their readiness and resolved ports: what EndpointSlices and
-//! Endpoints are both made from.
+//! Service backends: the pods that a Service selects, with their readiness and resolved ports. Shared by the
+//! EndpointSlice and Endpoints controllers.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -15,10 +15,10 @@ use crate::labels::{Labels, map_selects};
 use crate::pod::{is_finished, is_ready, is_terminating, node_of};
 use crate::view::{Object, View, in_namespace};
 
-/// Marks what belongs to a Service without a cluster address.
+/// Label on the Endpoints and EndpointSlices of a headless Service.
 pub(super) const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
 
-/// A port after the target's name has been looked up in a pod.
+/// A Service port with its `targetPort` resolved against a pod.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Port {
     pub name: String,
@@ -27,21 +27,22 @@ pub(super) struct Port {
     pub application_protocol: Option<String>,
 }
 
-/// One pod as a Service sees it.
+/// A pod selected by a Service.
 #[derive(Clone, Debug)]
 pub(super) struct Backend<'a> {
     pub pod: &'a Arc<Pod>,
     pub addresses: Vec<IpAddr>,
     pub ports: Vec<Port>,
-    /// Takes new connections: ready and staying, or the Service publishes everything.
+    /// True if the pod should receive new connections: it is ready and not terminating, or the Service sets
+    /// `publishNotReadyAddresses`.
     pub ready: bool,
-    /// Passes its readiness checks, whether or not it is being deleted.
+    /// True if the pod is ready, even if it is terminating.
     pub serving: bool,
     pub terminating: bool,
 }
 
-/// The selector of a Service whose endpoints are to be derived; without one, or for an external
-/// name, they are somebody else's.
+/// Returns the selector of a Service whose endpoints the controllers manage. Returns `None` for an `ExternalName`
+/// Service or one without a selector.
 pub(super) fn selector(service: &Service) -> Option<&Labels> {
     let spec = service.spec.as_ref()?;
     if spec.type_.as_deref() == Some("ExternalName") {
@@ -68,7 +69,7 @@ pub(super) fn publishes_not_ready_addresses(service: &Service) -> bool {
         == Some(true)
 }
 
-/// The families that a Service has addresses of, the first being the one that it is mostly known by.
+/// Returns the Service's IP families, with the primary family first.
 pub(super) fn ip_families(service: &Service) -> Vec<&'static str> {
     let families: Vec<&'static str> = service
         .spec
@@ -87,17 +88,18 @@ pub(super) fn ip_families(service: &Service) -> Vec<&'static str> {
     }
 }
 
-/// Whether an address is of a family.
+/// Returns true if the address belongs to the IP family.
 pub(super) fn is_in_family(address: &IpAddr, family: &str) -> bool {
     address.is_ipv4() == (family == "IPv4")
 }
 
-/// An `appProtocol` to hand on. One that an older release stored may be no name, and would have the whole list refused.
+/// Returns the `appProtocol` if it is a valid qualified name. An older release may have stored an invalid one, which
+/// would make the API server reject the whole endpoints object.
 pub(super) fn valid_app_protocol(given: Option<&String>) -> Option<String> {
     given.filter(|it| qualified(it).is_empty()).cloned()
 }
 
-/// The hostname a pod is known by under the Service's own name, if it asked for one.
+/// Returns the pod's `spec.hostname` if its `spec.subdomain` is the name of the Service.
 pub(super) fn hostname(pod: &Pod, service: &Service) -> Option<String> {
     let spec = pod.spec.as_ref()?;
     let named = spec.subdomain.is_some() && spec.subdomain == service.metadata.name;
@@ -106,7 +108,7 @@ pub(super) fn hostname(pod: &Pod, service: &Service) -> Option<String> {
         .filter(|name| named && !name.is_empty())
 }
 
-/// The part of the world a pod's node is in.
+/// Returns the topology zone of the pod's node.
 pub(super) fn zone(view: &View, pod: &Pod) -> Option<String> {
     let node = view.node(node_of(pod)?)?;
     node.metadata
@@ -132,7 +134,7 @@ fn addresses(pod: &Pod) -> Vec<IpAddr> {
     addresses
 }
 
-/// The number behind a Service port in one pod; a name the pod does not know has none.
+/// Resolves a Service port's `targetPort` against a pod. Returns `None` if the pod has no port with that name.
 fn resolve_target_port(pod: &Pod, port: &ServicePort) -> Option<i32> {
     let name = match port.target_port.as_ref() {
         None | Some(IntOrString::Int(0)) => return Some(port.port),
@@ -171,7 +173,7 @@ fn ports(pod: &Pod, service: &Service) -> Vec<Port> {
         .collect()
 }
 
-/// Every pod that has an address and may still run.
+/// Returns the selected pods that have an IP address and are not in a terminal phase.
 pub(super) fn backends<'a>(view: &'a View, service: &'a Service) -> Vec<Backend<'a>> {
     let Some(selector) = selector(service) else {
         return Vec::new();
@@ -199,7 +201,7 @@ pub(super) fn backends<'a>(view: &'a View, service: &'a Service) -> Vec<Backend<
         .collect()
 }
 
-/// Whether two states of a pod look the same to every Service.
+/// Returns true if two versions of a pod produce the same endpoints for every Service.
 fn same_endpoint_state(one: &Pod, other: &Pod) -> bool {
     one.metadata.labels == other.metadata.labels
         && one.metadata.uid == other.metadata.uid
@@ -215,7 +217,7 @@ fn zone_label(object: Option<&Object>) -> Option<String> {
     labels.get("topology.kubernetes.io/zone").cloned()
 }
 
-/// Services that a change of a pod or node may touch.
+/// Returns the Services that a pod or node change may affect.
 pub(super) fn affected_services(
     view: &View,
     kind: &Kind,

@@ -1,4 +1,5 @@
-//! Requests for certificates go when nobody needs them any more: what was decided after an hour, what was not after a day.
+//! CSR cleaner controller: deletes a CertificateSigningRequest one hour after it was issued, denied or failed, or after
+//! a day if it is still pending.
 
 use jiff::{SignedDuration, Timestamp};
 use trireme_model::kinds::{self, Kind};
@@ -10,21 +11,21 @@ use crate::view::{CsrSummary, Object, View};
 
 const NAME: &str = "certificatesigningrequest-cleaner-controller";
 
-/// Since it was signed, denied, or could not be signed.
+/// Retention after a CSR was issued, denied or failed.
 const COMPLETED_TTL: SignedDuration = SignedDuration::from_hours(1);
-/// Since it was made, or approved.
+/// Retention of a pending CSR, counted from its creation or approval.
 const PENDING_TTL: SignedDuration = SignedDuration::from_hours(24);
 
 pub(crate) struct CsrCleanerController;
 
-/// When a request goes, and why.
+/// Returns when the CSR should be deleted, and the reason.
 fn expiry(request: &CsrSummary) -> Option<(Timestamp, &'static str)> {
     let created = request
         .metadata
         .creation_timestamp
         .as_ref()
         .map(|at| at.0)?;
-    // Times are what clients write.
+    // Clients set these timestamps, so the addition can overflow.
     let after = |at: Timestamp, ttl| at.checked_add(ttl).unwrap_or(Timestamp::MAX);
     let condition_time = |condition: &str| {
         request
@@ -98,7 +99,7 @@ impl Controller for CsrCleanerController {
                 namespace: String::new(),
                 name: key.name.clone(),
                 uid: request.metadata.uid.clone().unwrap_or_default(),
-                // Somebody may have decided on it.
+                // The CSR may have been approved or denied in the meantime.
                 resource_version: request.metadata.resource_version.clone(),
                 grace_seconds: None,
                 propagation: Propagation::Background,

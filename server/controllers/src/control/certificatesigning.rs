@@ -1,4 +1,5 @@
-//! Requests for certificates that were approved are signed, where the cluster itself is the signer.
+//! CSR signing controller: signs approved CertificateSigningRequests that are addressed to one of the cluster's
+//! built-in signers.
 
 use trireme_model::certificates;
 use trireme_model::kinds::{self, Kind};

@@ -1,4 +1,5 @@
-//! Bootstrap tokens sign how to find the cluster, so that who has one can believe what everybody may read.
+//! Bootstrap signer controller: signs the public `cluster-info` ConfigMap with each bootstrap token, so that a client
+//! holding a token can verify its content.
 
 use std::collections::BTreeMap;
 
@@ -59,7 +60,7 @@ impl Controller for BootstrapSignerController {
                 (name, signature(id, secret, content).into())
             })
             .collect();
-        // Null takes an entry away.
+        // In a merge patch, null removes the entry.
         let old = data
             .keys()
             .filter(|name| name.starts_with(SIGNATURE_PREFIX));

@@ -1,5 +1,5 @@
-//! ClusterRole: one with an aggregation rule holds the rules of all roles that its selectors choose, so
-//! that a new kind's rules reach `view`, `edit` and `admin` by a label.
+//! ClusterRole aggregation controller: fills a ClusterRole that has an `aggregationRule` with the rules of all roles
+//! that its selectors match. A label is then enough to add rules for a new resource to `view`, `edit` and `admin`.
 
 use std::sync::Arc;
 
@@ -31,7 +31,8 @@ impl Controller for ClusterRoleAggregationController {
         if kind != kinds::CLUSTER_ROLE {
             return Vec::new();
         }
-        // Roles are few and change seldom: any of them may be chosen, by labels old or new.
+        // ClusterRoles are few and rarely change, and any of them may match by its old or new labels. Enqueue all
+        // aggregated roles.
         view.objects
             .cluster_roles
             .iter()
@@ -66,7 +67,7 @@ impl Controller for ClusterRoleAggregationController {
     }
 }
 
-/// Selector by selector, role by role in the order of names, each rule once: Kubernetes' order.
+/// Returns the aggregated rules without duplicates, in Kubernetes' order: by selector, then by role name.
 fn aggregated_rules(view: &View, role: &Arc<ClusterRole>) -> Vec<PolicyRule> {
     let selectors = role
         .aggregation_rule

@@ -1,6 +1,6 @@
-//! CronJob: a Job at each of its times, and as many old ones as are wanted.
+//! CronJob controller: creates a Job at each scheduled time and enforces the Job history limits.
 //!
-//! A Job's name holds the minute that it is for, so there is never a second one for the same time, whoever tries.
+//! A Job's name includes its scheduled minute, so no controller instance can create a second Job for the same time.
 
 use std::sync::Arc;
 
@@ -20,9 +20,9 @@ use crate::key::ObjectKey;
 use crate::view::{Object, View, controller_of};
 
 const NAME: &str = "cronjob-controller";
-/// On a Job: the time that it is for, by the clock of its CronJob's zone.
+/// Job annotation with the scheduled time, in the CronJob's time zone.
 const SCHEDULED_TIMESTAMP_ANNOTATION: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
-/// So many missed times are a clock that is wrong, and not a cluster that was down.
+/// More missed schedules than this suggest clock skew rather than cluster downtime.
 const MAX_MISSED_SCHEDULES: u32 = 100;
 
 pub(crate) struct CronJobController;
@@ -91,7 +91,7 @@ fn name(job: &Job) -> &str {
     job.metadata.name.as_deref().unwrap_or_default()
 }
 
-/// The time that a Job of a CronJob is for.
+/// Returns the time for which a CronJob's Job was scheduled.
 fn scheduled_time(job: &Job) -> Option<Timestamp> {
     let annotations = job.metadata.annotations.as_ref()?;
     annotations
@@ -100,7 +100,7 @@ fn scheduled_time(job: &Job) -> Option<Timestamp> {
         .ok()
 }
 
-/// Which Jobs run, and when the last ones were due and done.
+/// Returns an update of `active`, `lastScheduleTime` and `lastSuccessfulTime` if any of them changed.
 fn status(cron: &CronJob, jobs: &[Arc<Job>]) -> Option<Intent> {
     let old = cron.status.clone().unwrap_or_default();
     let running = jobs.iter().filter(|job| !is_finished(job));
@@ -184,7 +184,7 @@ fn delete(cron: &CronJob, job: &Job, reason: &str) -> Intent {
     Intent::new(NAME, reason, action).with_event(event)
 }
 
-/// Of the Jobs that ended well and of those that did not, only the last few stay.
+/// Deletes the oldest finished Jobs beyond `successfulJobsHistoryLimit` and `failedJobsHistoryLimit`.
 fn cleanup_finished_jobs(
     cron: &CronJob,
     spec: &CronJobSpec,
@@ -212,7 +212,7 @@ fn cleanup_finished_jobs(
     }
 }
 
-/// The last time that came and has no Job yet, and the next one.
+/// The most recent scheduled time that has no Job yet, and the next scheduled time.
 struct ScheduleTimes {
     missed: Option<Timestamp>,
     missed_count: u32,
@@ -243,7 +243,8 @@ fn schedule_times(
     }
 }
 
-/// The last time until `now`, looked for in windows that grow: a year of minutes is not walked through.
+/// Returns the last scheduled time up to `now`. Searches backwards in growing windows to avoid iterating over, for
+/// example, every minute of a year.
 fn most_recent_schedule_time(
     schedule: &Schedule,
     zone: &TimeZone,
@@ -292,7 +293,7 @@ fn start_due_job(
     let last = status.and_then(|status| status.last_schedule_time.as_ref());
     let created = cron.metadata.creation_timestamp.as_ref();
     let mut since = last.or(created).map_or(now, |at| at.0);
-    // A Job whose time the status does not have yet.
+    // A Job may exist whose scheduled time is not in the status yet.
     since = since.max(
         jobs.iter()
             .filter_map(|job| scheduled_time(job))

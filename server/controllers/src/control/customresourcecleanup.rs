@@ -1,4 +1,5 @@
-//! CustomResourceDefinition on its way out: its objects go first, then the finalizer that kept it.
+//! CRD finalizer controller: when a CustomResourceDefinition is deleted, deletes its custom resources and then removes
+//! its cleanup finalizer.
 
 use jiff::SignedDuration;
 use serde_json::{Value, json};
@@ -11,10 +12,10 @@ use crate::key::ObjectKey;
 use crate::view::{CrdSummary, Object, View};
 
 const NAME: &str = "customresource-cleanup-controller";
-/// Most deletions of one reconciliation; the next goes on when the view has seen these.
+/// Maximum number of deletions per reconciliation. The next one continues once the view reflects them.
 const MAX_DELETIONS: usize = 500;
-/// How long the table of kinds may take to have the kind of a definition that is established. It takes milliseconds; one that
-/// is not there after this is none that can be served, and has no objects.
+/// How long to wait for an established CRD's kind to appear among the served kinds. This normally takes milliseconds. A
+/// kind that is still missing after the timeout cannot be served and has no objects.
 const KIND_REGISTRATION_TIMEOUT: SignedDuration = SignedDuration::from_secs(10);
 
 pub(crate) struct CrdFinalizerController;
@@ -39,7 +40,7 @@ impl Controller for CrdFinalizerController {
     ) -> Vec<ObjectKey> {
         let key = match (after, kind.crd_name()) {
             (Some(Object::Definition(_)), _) => after.map(Object::key),
-            // Its objects matter only while they are to go.
+            // Changes to custom resources matter only while their CRD is terminating.
             (_, Some(name)) => Some(ObjectKey::cluster(name)),
             _ => None,
         };
@@ -103,7 +104,7 @@ impl Controller for CrdFinalizerController {
         let others: Vec<&String> = finalizers
             .filter(|it| *it != DEFINITION_FINALIZER)
             .collect();
-        // Who goes at once tells nobody.
+        // Skip the `Terminating` condition if the CRD is about to be removed anyway.
         let reported = definition
             .condition("Terminating")
             .is_some_and(|it| it["reason"] == reason);
@@ -125,14 +126,14 @@ impl Controller for CrdFinalizerController {
     }
 }
 
-/// Whether the program itself serves what the definition describes, whose objects are not the definition's to end.
+/// Returns true if the CRD overlaps a built-in resource, whose objects must not be deleted with the CRD.
 fn overlaps(view: &View, definition: &CrdSummary) -> bool {
     let plural = definition.names["plural"].as_str().unwrap_or_default();
     let served = view.kinds().find(&definition.group, "", plural);
     served.is_some_and(|kind| !kind.is_from_crd())
 }
 
-/// Deletes what is not being deleted yet.
+/// Deletes the custom resources that are not already terminating.
 fn delete(view: &View, kind: &Kind, objects: &[ObjectKey], plan: &mut Plan) {
     let objects = objects.iter().filter_map(|key| view.get(kind, key));
     let not_terminating = objects.filter(|it| it.metadata().deletion_timestamp.is_none());
@@ -155,7 +156,7 @@ fn delete(view: &View, kind: &Kind, objects: &[ObjectKey], plan: &mut Plan) {
     }
 }
 
-/// Takes the finalizer away.
+/// Returns an intent that removes the CRD's cleanup finalizer.
 fn finalize(definition: &CrdSummary, own: Option<&Kind>, others: &[&String]) -> Intent {
     let metadata = &definition.metadata;
     let finalizers = match others.is_empty() {

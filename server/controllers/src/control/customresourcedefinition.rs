@@ -1,7 +1,7 @@
-//! CustomResourceDefinition: gives each definition the names that it asks for, where nobody else of its group has them, and
-//! then has it served.
+//! CRD naming and establishing controller: accepts the names that a CustomResourceDefinition requests unless another
+//! CRD in its group uses them, and then marks it `Established`.
 //!
-//! Keys are groups: whoever of two asks first has a name, so that one decision is about all of them.
+//! Keys are API groups. Names are granted first come, first served, so all CRDs of a group must be decided together.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +15,7 @@ use crate::key::ObjectKey;
 use crate::view::{CrdSummary, Object, View};
 
 const NAME: &str = "customresourcedefinition-controller";
-/// Most writes of one reconciliation; the next goes on when the view has seen these.
+/// Maximum number of writes per reconciliation. The next one continues once the view reflects them.
 const MAX_WRITES: usize = 500;
 
 pub(crate) struct CrdNamingController;
@@ -64,7 +64,7 @@ impl Controller for CrdNamingController {
     }
 }
 
-/// Writes parts of a definition's status, where it is still the one that was looked at.
+/// Returns an intent that patches a CRD's status, with its UID and resource version as preconditions.
 pub(super) fn set_status(
     controller: &'static str,
     reason: &str,
@@ -83,7 +83,7 @@ pub(super) fn set_status(
     Intent::new(controller, reason, action)
 }
 
-/// The names of a group that somebody has.
+/// The names that are already in use in an API group.
 #[derive(Default)]
 struct UsedNames {
     resources: BTreeSet<String>,
@@ -106,7 +106,7 @@ fn short_names(names: &Value) -> impl Iterator<Item = &str> {
     list.filter_map(Value::as_str)
 }
 
-/// What changes of a definition's status, as a merge patch.
+/// Returns the changes to a CRD's status as a merge patch, or `None` if it is up to date.
 fn status(definition: &CrdSummary, taken: &UsedNames, now: Timestamp) -> Option<Value> {
     let (requested, old) = (&definition.names, &definition.status["acceptedNames"]);
     let mut names = old.as_object().cloned().unwrap_or_default();
@@ -145,14 +145,14 @@ fn status(definition: &CrdSummary, taken: &UsedNames, now: Timestamp) -> Option<
     if same_names && conditions == definition.status["conditions"] {
         return None;
     }
-    // A name that is asked for no longer goes.
+    // Remove accepted names that the spec does not request any more.
     for name in old.as_object().into_iter().flat_map(Map::keys) {
         names.entry(name.clone()).or_insert(Value::Null);
     }
     Some(json!({"acceptedNames": names, "conditions": conditions}))
 }
 
-/// Takes over what is wanted and free. Answers with the last name that is not, as Kubernetes does.
+/// Copies the requested names that are free into `names`. Returns the last conflict, as Kubernetes does.
 fn accept_names(
     requested: &Value,
     old: &Value,

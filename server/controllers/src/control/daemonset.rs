@@ -1,4 +1,5 @@
-//! DaemonSet: a pod on every node that fits, replaced node by node when its template changes.
+//! DaemonSet controller: runs one pod on every eligible node, and replaces the pods node by node when the template
+//! changes.
 
 mod placement;
 mod update;
@@ -42,7 +43,7 @@ impl Controller for DaemonSetController {
             return after.map(Object::key).into_iter().collect();
         }
         if kind == kinds::NODE {
-            // Heartbeats change nothing that a pod's place depends on.
+            // Ignore heartbeats: placement depends only on labels, taints and `unschedulable`.
             let relevant = |object: &Object| {
                 let node = object.node()?;
                 let spec = node.spec.as_ref();
@@ -136,7 +137,8 @@ fn hash_of(pod: &Pod) -> Option<&str> {
     labels.get(HASH_LABEL).map(String::as_str)
 }
 
-/// Every node with what it has and should have. Pods of nodes that are gone are collected by others.
+/// Returns the current and desired daemon pods of every node. Pods on deleted nodes are left to the pod garbage
+/// collector.
 fn node_placements<'v>(
     view: &'v View,
     spec: &DaemonSetSpec,
@@ -157,7 +159,7 @@ fn node_placements<'v>(
         .map(|node| {
             let name = node.metadata.name.as_deref().unwrap_or_default();
             let mut pods = by_node.remove(name).unwrap_or_default();
-            // The one that has served longest comes first.
+            // Sort running pods first, then oldest first.
             pods.sort_by_key(|pod| {
                 let created = pod.metadata.creation_timestamp.as_ref().map(|at| at.0);
                 let name = pod.metadata.name.clone();

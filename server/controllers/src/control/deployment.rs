@@ -1,8 +1,8 @@
-//! Deployment: ReplicaSets of successive templates, and the step from one to the next within
-//! `maxSurge` and `maxUnavailable`.
+//! Deployment controller: manages one ReplicaSet per pod template, and rolls from one to the next within `maxSurge` and
+//! `maxUnavailable`.
 //!
-//! One reconciliation makes one step, as Kubernetes' controller does: sizes are set, and the next
-//! step waits until the view shows what became of it.
+//! As in Kubernetes, each reconciliation takes one step: it scales the ReplicaSets, and the next step waits until the
+//! view reflects the result.
 
 mod bounds;
 mod revision;
@@ -33,7 +33,7 @@ const NAME: &str = "deployment-controller";
 
 pub(crate) struct DeploymentController;
 
-/// The Deployment's key behind a ReplicaSet.
+/// Returns the key of the Deployment that controls a ReplicaSet.
 fn owner_key(set: &ObjectMeta) -> Option<ObjectKey> {
     let owner = controller_of(set)
         .filter(|owner| kinds::DEPLOYMENT.is_named_by(&owner.api_version, &owner.kind))?;
@@ -67,7 +67,8 @@ impl Controller for DeploymentController {
                         Some(Cow::Borrowed(&deployment.spec.as_ref()?.selector))
                     }));
                 }
-                // Available pods are counted, and Recreate waits until the old ones are gone.
+                // Pod changes matter because available pods are counted, and because `Recreate` waits for the old pods
+                // to terminate.
                 Object::Pod(pod) => {
                     let set = controller_of(&pod.metadata)
                         .filter(|owner| {
@@ -104,7 +105,7 @@ impl Controller for DeploymentController {
     }
 }
 
-/// One reconciliation.
+/// The state of one Deployment reconciliation.
 struct Reconciliation<'a> {
     view: &'a View,
     deployment: &'a Arc<Deployment>,
@@ -121,7 +122,8 @@ impl Reconciliation<'_> {
         let terminating = self.deployment.metadata.deletion_timestamp.is_some();
         let mut rollout = self.rollout(terminating);
         if !self.plan.is_empty() {
-            // Adoptions first: sizes are reckoned over what is really ours.
+            // Apply adoptions and releases first, so that replica counts cover only the ReplicaSets that this
+            // Deployment owns.
             return self.plan;
         }
         let mut newest = Newest::None;
@@ -195,7 +197,7 @@ impl Reconciliation<'_> {
         self.plan
     }
 
-    /// Working copies of all ReplicaSets that are ours; adoptions and releases go into the plan.
+    /// Returns working copies of the Deployment's ReplicaSets, and adds any adoptions and releases to the plan.
     fn rollout(&mut self, terminating: bool) -> Rollout {
         let owner = &self.deployment.metadata;
         let uid = owner.uid.as_deref().unwrap_or_default();
@@ -229,7 +231,7 @@ impl Reconciliation<'_> {
             let metadata = &member.set.metadata;
             (metadata.creation_timestamp.clone(), metadata.name.clone())
         });
-        // Should two have the same template, the older one is it: the choice has to be stable.
+        // If several ReplicaSets match the template, pick the oldest so that the choice is stable.
         let position = members.iter().position(|member| {
             let template = member.set.spec.as_ref().and_then(|it| it.template.as_ref());
             template
@@ -245,7 +247,7 @@ impl Reconciliation<'_> {
     }
 
     fn member(&self, set: &Arc<ReplicaSet>) -> Member {
-        // Its own: what the Deployment asks of new pods makes old ones no less available.
+        // Use the ReplicaSet's own `minReadySeconds`. Raising it on the Deployment must not make old pods unavailable.
         let spec = set.spec.as_ref();
         let min_ready_seconds = spec.and_then(|spec| spec.min_ready_seconds).unwrap_or(0);
         let uid = set.metadata.uid.as_deref().unwrap_or_default();
@@ -268,7 +270,7 @@ impl Reconciliation<'_> {
         }
     }
 
-    /// Recreate starts new pods only when no old one can run any more.
+    /// Returns true if an old pod is not yet in a terminal phase. `Recreate` does not start new pods until then.
     fn old_pods_remain(&self, rollout: &Rollout) -> bool {
         rollout.old.iter().any(|member| {
             let uid = member.set.metadata.uid.as_deref().unwrap_or_default();
@@ -276,7 +278,7 @@ impl Reconciliation<'_> {
         })
     }
 
-    /// Creates the newest ReplicaSet or grows it. Answers whether there was anything to do.
+    /// Creates or scales the new ReplicaSet. Returns true if there was anything to do.
     fn reconcile_new_replica_set(
         &mut self,
         rollout: &mut Rollout,
@@ -300,8 +302,8 @@ impl Reconciliation<'_> {
         let set = self.new_replica_set(rollout, revision, collisions.unwrap_or(0));
         let key = ObjectKey::of(&set.metadata);
         if self.view.replica_set(&key).is_some() {
-            // The name is taken by another template (or another owner): the next hash is salted
-            // with the count of collisions.
+            // Hash collision: another template or owner uses this name. Increment `collisionCount`, which salts the
+            // next hash.
             *collisions = Some(collisions.unwrap_or(0) + 1);
             return true;
         }
@@ -375,7 +377,7 @@ impl Reconciliation<'_> {
         set
     }
 
-    /// Writes every ReplicaSet that changed.
+    /// Adds an update to the plan for every ReplicaSet that changed.
     fn update_replica_sets(&mut self, rollout: &Rollout) {
         for member in rollout.members() {
             if member.set == member.original {
@@ -409,8 +411,8 @@ impl Reconciliation<'_> {
         }
     }
 
-    /// Copies the newest ReplicaSet's number to the Deployment. Answers whether that is a write:
-    /// the status then waits for the next round, as its resource version would be out of date.
+    /// Copies the new ReplicaSet's revision to the Deployment. Returns true if that needs a write. The status update
+    /// then waits for the next reconciliation, because its resource version would be stale.
     fn update_revision(&mut self, rollout: &Rollout) -> bool {
         let Some(newest) = &rollout.newest else {
             return false;

@@ -1,4 +1,5 @@
-//! Pods leave a device whose NoExecute taint their claim does not tolerate, or no longer.
+//! Device taint eviction controller (DRA): evicts pods that use a device with a `NoExecute` taint that their
+//! ResourceClaim does not tolerate, or whose toleration has expired.
 
 use k8s_openapi::api::core::v1::Pod;
 use trireme_model::dra::is_reserved_for;

@@ -1,5 +1,7 @@
-//! Says of each PodDisruptionBudget how many more pods may go. Evictions take their share of that in the API itself, and
-//! name the pod in `disruptedPods`, so that it is not counted on while the view still shows it.
+//! Disruption controller: computes how many disruptions each PodDisruptionBudget allows.
+//!
+//! The Eviction API decrements that number itself and adds the pod to `disruptedPods`, so that the pod is not counted
+//! as healthy while the view is stale.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,7 +24,7 @@ use crate::pod::{is_ready, is_terminating};
 use crate::view::{Object, View, controller_of, in_namespace};
 
 const NAME: &str = "disruption-controller";
-/// A pod that was to be evicted and is not being deleted after this long counts again, as in Kubernetes.
+/// An evicted pod that is still not terminating after this time counts as healthy again, as in Kubernetes.
 const DELETION_TIMEOUT: SignedDuration = SignedDuration::from_mins(2);
 const CONDITION: &str = "DisruptionAllowed";
 
@@ -59,7 +61,7 @@ impl Controller for DisruptionController {
                 .map(|(key, _)| key.clone())
                 .collect();
         }
-        // Shares are shares of what the pods' controllers ask for.
+        // Percentages refer to the replica count of the pods' controllers, so react to changes of that count.
         if before.and_then(scale) == after.and_then(scale) {
             return Vec::new();
         }
@@ -91,7 +93,7 @@ impl Controller for DisruptionController {
                 let disrupted = disrupted(view, key, &old, &pods, &mut plan);
                 compute_status(view, budget, &old, &pods, &counts, disrupted)
             }
-            // What cannot be counted is not given away.
+            // Fail safe: allow no disruptions if the expected pod count is unknown.
             Err(error) => {
                 event = Some(EventRecord::warning(
                     kinds::POD_DISRUPTION_BUDGET,
@@ -125,7 +127,7 @@ impl Controller for DisruptionController {
     }
 }
 
-/// A budget without a selector covers nothing, one with an empty selector everything.
+/// Returns true if the PDB selects the pod. A missing selector matches no pods, and an empty selector matches all.
 pub(crate) fn covers(budget: &PodDisruptionBudget, pod: &ObjectMeta) -> bool {
     let selector = budget.spec.as_ref().and_then(|it| it.selector.as_ref());
     selector.is_some_and(|selector| selects(selector, pod))
@@ -140,11 +142,11 @@ fn selected_pods(view: &View, budget: &PodDisruptionBudget, namespace: &str) -> 
     covered.cloned().collect()
 }
 
-/// What a budget asks for.
+/// The expected and desired healthy pod counts of a PDB.
 struct ExpectedCounts {
     expected: i32,
     healthy: i32,
-    /// Some of the pods have no controller, and so no size that they are a share of.
+    /// True if some selected pods have no controller, and therefore no replica count to base the expected count on.
     unmanaged: bool,
 }
 
@@ -186,7 +188,7 @@ fn expected_counts(
     }
 }
 
-/// A number of pods, shares rounded up.
+/// Resolves an integer or a percentage of `of` to a pod count, rounding up.
 fn resolve_rounding_up(amount: &IntOrString, of: i32) -> i32 {
     let percent = match amount {
         IntOrString::Int(number) => return *number,
@@ -196,7 +198,7 @@ fn resolve_rounding_up(amount: &IntOrString, of: i32) -> i32 {
     i32::try_from(pods).unwrap_or(i32::MAX)
 }
 
-/// The sizes of all the pods' controllers together, and whether there are pods without one.
+/// Returns the total replica count of the pods' controllers, and whether any pod has no controller.
 fn expected_pods(view: &View, pods: &[Arc<Pod>]) -> Result<(i32, bool), String> {
     let mut sizes: BTreeMap<String, i32> = BTreeMap::new();
     let mut seen = BTreeSet::new();
@@ -218,8 +220,8 @@ fn expected_pods(view: &View, pods: &[Arc<Pod>]) -> Result<(i32, bool), String> 
     Ok((total, unmanaged))
 }
 
-/// Uid and size of what decides how many pods there are: of a Deployment in the place of its ReplicaSets, which
-/// share its pods during a rollout.
+/// Returns the UID and replica count of a pod's controller. A Deployment is used instead of its ReplicaSets, because
+/// they split its replicas during a rollout.
 fn controller_scale(
     view: &View,
     pod: &ObjectMeta,
@@ -242,7 +244,7 @@ fn controller_scale(
     }
 }
 
-/// Why nobody can say how many pods there should be, in the words of Kubernetes' controller.
+/// Returns the error for a controller whose replica count is unknown, worded as in Kubernetes.
 fn unknown_scale_error(view: &View, pod: &ObjectMeta, owner: &OwnerReference) -> String {
     let OwnerReference {
         api_version, kind, ..
@@ -260,7 +262,7 @@ fn unknown_scale_error(view: &View, pod: &ObjectMeta, owner: &OwnerReference) ->
     }
 }
 
-/// How many pods a workload asks for, where it does by a number.
+/// Returns a workload's desired replica count, if it has one.
 fn scale(object: &Object) -> Option<i32> {
     let replicas = match object {
         Object::Deployment(it) => it.spec.as_ref()?.replicas,
@@ -273,7 +275,7 @@ fn scale(object: &Object) -> Option<i32> {
     Some(replicas.unwrap_or(1))
 }
 
-/// Of the pods that were evicted, those that the view shows as if they were not.
+/// Returns the `disruptedPods` entries to keep: recently evicted pods that the view does not yet show as terminating.
 fn disrupted(
     view: &View,
     key: &ObjectKey,
@@ -321,7 +323,8 @@ fn compute_status(
         .iter()
         .filter(|pod| is_ready(pod) && !is_disrupted(pod));
     let healthy = i32::try_from(healthy.count()).unwrap_or(i32::MAX);
-    // Where no pods are expected none were counted: the first ones may come before the next count.
+    // If no pods are expected, allow no disruptions: the first pods may appear before the next reconciliation counts
+    // them.
     let allowed = match counts.expected {
         0 => 0,
         _ => healthy.saturating_sub(counts.healthy).max(0),
@@ -342,7 +345,7 @@ fn compute_status(
     }
 }
 
-/// The conditions with what there is to say about disruptions.
+/// Returns the PDB's conditions with `DisruptionAllowed` updated.
 fn conditions(
     view: &View,
     old: &PodDisruptionBudgetStatus,

@@ -1,4 +1,5 @@
-//! Pods that are taken away for no fault of their own say so in a condition: a Job may let that pass.
+//! The `DisruptionTarget` pod condition. It marks a pod that is terminated by a disruption rather than by its own
+//! failure, which a Job's pod failure policy can ignore.
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{PodCondition, PodStatus};
@@ -8,7 +9,8 @@ use super::truncate_to_seconds;
 
 const CONDITION: &str = "DisruptionTarget";
 
-/// Writes down why the pod goes. Whether it did not say so before: the first reason stays.
+/// Sets the `DisruptionTarget` condition. Returns false if it was already set, in which case the original reason is
+/// kept.
 pub(crate) fn mark(
     status: &mut PodStatus,
     reason: &'static str,

@@ -1,5 +1,5 @@
-//! Endpoints that somebody wrote by hand for a Service without a selector, mirrored into
-//! EndpointSlices: slices are all that service rules and DNS look at.
+//! EndpointSlice mirroring controller: mirrors the user-managed Endpoints of a Service without a selector into
+//! EndpointSlices, because Service forwarding rules and DNS read only EndpointSlices.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -20,7 +20,7 @@ const MANAGED_BY_LABEL: &str = "endpointslice.kubernetes.io/managed-by";
 const MANAGED_BY: &str = "endpointslicemirroring-controller.k8s.io";
 const SKIP_LABEL: &str = "endpointslice.kubernetes.io/skip-mirror";
 
-/// Most addresses of one subset that are mirrored, as in Kubernetes.
+/// Maximum number of addresses mirrored per subset, as in Kubernetes.
 const MAX_ADDRESSES: usize = 1000;
 
 pub(crate) struct EndpointSliceMirroringController;
@@ -131,7 +131,7 @@ impl Controller for EndpointSliceMirroringController {
     }
 }
 
-/// The slices that mirror a list: one for each subset and address family.
+/// Returns the EndpointSlices that mirror an Endpoints object: one per subset and IP family.
 fn desired_slices(view: &View, key: &ObjectKey) -> Vec<EndpointSlice> {
     let not_terminating = |metadata: &ObjectMeta| metadata.deletion_timestamp.is_none();
     let list = view
@@ -225,7 +225,7 @@ fn slice(
         address_type: family.to_owned(),
         endpoints: Some(endpoints),
         metadata: ObjectMeta {
-            // A name of its own for each, the same every time: nothing has to be matched up.
+            // Names are deterministic, so existing slices can be matched by name alone.
             name: Some(format!("{name}-mirror-{index}-{}", family.to_lowercase())),
             namespace: owner.namespace.clone(),
             labels: Some(labels),

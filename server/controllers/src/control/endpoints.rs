@@ -1,4 +1,4 @@
-//! Endpoints: the older form of what EndpointSlices say, for clients that still read it.
+//! Endpoints controller: maintains the legacy Endpoints objects for clients that do not read EndpointSlices.
 
 use std::collections::BTreeMap;
 
@@ -17,9 +17,10 @@ use crate::view::{Object, View};
 const NAME: &str = "endpoint-controller";
 const MANAGED_BY_LABEL: &str = "endpoints.kubernetes.io/managed-by";
 
-/// Most addresses one object holds, as in Kubernetes; the rest is only in EndpointSlices.
+/// Maximum number of addresses in an Endpoints object, as in Kubernetes. Further addresses appear only in
+/// EndpointSlices.
 const MAX_ADDRESSES: usize = 1000;
-/// Says that addresses were left out.
+/// Annotation that marks a truncated Endpoints object.
 const OVER_CAPACITY: &str = "endpoints.kubernetes.io/over-capacity";
 
 pub(crate) struct EndpointsController;
@@ -49,7 +50,7 @@ impl Controller for EndpointsController {
             .service(key)
             .filter(|service| service.metadata.deletion_timestamp.is_none());
         let Some(service) = service else {
-            // Lists that somebody wrote by hand are his to delete.
+            // Delete only Endpoints that this controller manages, never user-managed ones.
             let ours = existing.filter(|existing| {
                 let labels = existing.metadata.labels.as_ref();
                 labels
@@ -153,7 +154,7 @@ fn annotations(
     (!annotations.is_empty() || existing.is_some()).then_some(annotations)
 }
 
-/// The addresses grouped by their ports, and whether some were left out.
+/// Returns the addresses grouped by their ports, and whether the list was truncated.
 fn subsets(service: &Service, backends: &[Backend<'_>]) -> (Option<Vec<EndpointSubset>>, bool) {
     let all = backend::publishes_not_ready_addresses(service);
     let family = backend::ip_families(service)[0];
@@ -162,7 +163,7 @@ fn subsets(service: &Service, backends: &[Backend<'_>]) -> (Option<Vec<EndpointS
         .filter(|backend| all || !backend.terminating)
         .filter(|backend| !backend.ports.is_empty() || backend::is_headless(service))
         .collect();
-    // The ready ones first, so that they are the last to be left out.
+    // Sort ready addresses first, so that truncation drops them last.
     listed.sort_by_key(|backend| (!backend.ready, backend.pod.metadata.name.clone()));
     let truncated = listed.len() > MAX_ADDRESSES;
     listed.truncate(MAX_ADDRESSES);

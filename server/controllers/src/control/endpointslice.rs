@@ -1,7 +1,6 @@
-//! EndpointSlice: the pods behind each Service, at most 100 to a slice.
+//! EndpointSlice controller: lists the pods that back each Service, at most 100 per slice.
 //!
-//! Endpoints stay in the slice they are in; only what changed is written, so that a pod's change
-//! costs one slice and not all.
+//! An endpoint stays in its slice and only changed slices are written, so a pod change costs one write.
 
 mod hints;
 
@@ -24,10 +23,11 @@ const NAME: &str = "endpointslice-controller";
 const MANAGED_BY_LABEL: &str = "endpointslice.kubernetes.io/managed-by";
 const MANAGED_BY: &str = "endpointslice-controller.k8s.io";
 
-/// As in Kubernetes: a change of one endpoint rewrites a slice of at most this many.
+/// Maximum number of endpoints per slice, as in Kubernetes. This bounds the size of the write when one endpoint
+/// changes.
 const MAX_ENDPOINTS_PER_SLICE: usize = 100;
 
-/// Endpoints by their ports, then by identity.
+/// Desired endpoints, keyed by their ports and then by pod UID.
 type DesiredEndpoints = BTreeMap<Vec<Port>, BTreeMap<String, Endpoint>>;
 
 pub(crate) struct EndpointSliceController;
@@ -189,7 +189,7 @@ fn ports_of(slice: &EndpointSlice) -> Vec<Port> {
     ports
 }
 
-/// Who an endpoint is: the same pod keeps its place through every change of its state.
+/// Returns the endpoint's pod UID, which keeps a pod in the same slice across state changes.
 fn identity(endpoint: &Endpoint) -> String {
     endpoint
         .target_ref
@@ -217,7 +217,7 @@ fn labels(service: &Service) -> BTreeMap<String, String> {
     labels
 }
 
-/// Brings the slices of one address family to what the backends say.
+/// Reconciles the slices of one IP family with the Service's backends.
 fn reconcile_family(
     view: &View,
     service: &Service,
@@ -227,7 +227,7 @@ fn reconcile_family(
     seed: u64,
     plan: &mut Plan,
 ) {
-    // Pods may resolve a named port to different numbers, so slices are kept per set of ports.
+    // Pods may resolve a named port to different numbers, so there are separate slices for each set of ports.
     let mut desired = DesiredEndpoints::new();
     for backend in backends {
         if let Some(endpoint) = endpoint_of(view, service, backend, family) {
@@ -242,7 +242,7 @@ fn reconcile_family(
     let hints_event = hints::set_hints(view, service, &existing, &mut desired);
     let first = plan.intents.len();
     if desired.is_empty() {
-        // One empty slice tells "nobody is behind this" from "nobody has looked yet".
+        // Keep one empty placeholder slice to distinguish "no endpoints" from "not reconciled yet".
         let ports = existing
             .first()
             .map(|slice| ports_of(slice))
@@ -257,7 +257,7 @@ fn reconcile_family(
     for (ports, found) in &slices {
         if !desired.contains_key(ports) {
             for slice in found {
-                // After the new slices are there, so that no moment is without endpoints.
+                // Delete after the new slices exist, so that the Service is never without endpoints.
                 let reason = "no backend pod of the Service has these ports";
                 plan.push(delete(slice, reason).in_wave(1));
             }
@@ -324,7 +324,7 @@ fn reconcile_family(
             update(slice, content, &labels, plan);
         }
     }
-    // Told with what changes, and so once.
+    // Attach the event to the first write, so that it is emitted only once.
     if let Some(intent) = plan.intents.get_mut(first) {
         intent.event = hints_event;
     }

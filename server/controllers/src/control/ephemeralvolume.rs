@@ -1,4 +1,5 @@
-//! Claims for pods' `ephemeral` volumes. Each belongs to its pod, so that the garbage collector takes it with the pod.
+//! Ephemeral volume controller: creates a PVC for each generic ephemeral volume of a pod. The pod owns the PVC, so the
+//! garbage collector deletes it with the pod.
 
 use serde_json::json;
 use trireme_model::kinds::{self, Kind};
@@ -26,7 +27,7 @@ impl Controller for EphemeralVolumeController {
         before: Option<&Object>,
         after: Option<&Object>,
     ) -> Vec<ObjectKey> {
-        // Somebody deleted a claim that its pod still needs.
+        // A PVC was deleted. Enqueue its pod, which may still need it.
         if kind == kinds::PERSISTENT_VOLUME_CLAIM && after.is_none() {
             let claim = before.map(Object::metadata);
             let owner = claim.and_then(controller_of).filter(|it| it.kind == "Pod");
@@ -57,7 +58,7 @@ impl Controller for EphemeralVolumeController {
                 continue;
             };
             let name = ephemeral_claim(&key.name, &volume.name);
-            // One that is somebody else's is not touched; the scheduler says so.
+            // Leave an existing PVC alone. If the pod does not own it, the scheduler reports the conflict.
             if view
                 .claim(&ObjectKey::new(&*key.namespace, &*name))
                 .is_some()

@@ -1,4 +1,4 @@
-//! Events live one hour after they were last seen.
+//! Event TTL controller: deletes an Event one hour after its last occurrence.
 
 use jiff::SignedDuration;
 use trireme_model::kinds::{self, Kind};
@@ -10,9 +10,9 @@ use crate::view::{Object, View};
 
 const NAME: &str = "event-ttl-controller";
 
-/// As kube-apiserver's `--event-ttl`.
+/// The default of kube-apiserver's `--event-ttl`.
 const EVENT_TTL: SignedDuration = SignedDuration::from_hours(1);
-/// Most deletions of one reconciliation; the next goes on when the view has seen these.
+/// Maximum number of deletions per reconciliation. The next one continues once the view reflects them.
 const MAX_DELETIONS: usize = 500;
 const ALL: &str = "events";
 
@@ -30,7 +30,7 @@ impl Controller for EventTtlController {
         _before: Option<&Object>,
         after: Option<&Object>,
     ) -> Vec<ObjectKey> {
-        // The first event starts the clock, which then runs by itself.
+        // The first Event triggers a reconciliation, which then keeps requeueing itself.
         let first = kind == kinds::EVENT && after.is_some() && view.objects.events.len() == 1;
         let expired = kind == kinds::EVENT
             && view

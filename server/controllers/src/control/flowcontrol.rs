@@ -1,5 +1,6 @@
-//! Flow schemas and priority levels: those that every cluster has stay, and follow the release as long as nobody says that
-//! they are his own; and each schema tells whether its level is there.
+//! API Priority and Fairness configuration controller. It recreates the default FlowSchemas and
+//! PriorityLevelConfigurations, and updates them to this release's defaults unless the user has disabled auto-update.
+//! It also sets each FlowSchema's `Dangling` condition.
 
 use std::sync::Arc;
 
@@ -18,7 +19,7 @@ use crate::view::{Object, View};
 
 const NAME: &str = "flow-control-controller";
 
-/// Its keys are names, of a schema and of a level alike.
+/// Reconciles by name: one key covers both the FlowSchema and the priority level of that name.
 pub(crate) struct FlowControlController;
 
 fn level_of(schema: &FlowSchema) -> &str {
@@ -60,7 +61,7 @@ impl Controller for FlowControlController {
             .extend(ensure_default(PRIORITY_LEVEL_CONFIGURATION, key, level));
         let schema = view.objects.flow_schemas.get(key);
         let maintained = ensure_default(FLOW_SCHEMA, key, schema);
-        // What changes now tells of its level when it has changed.
+        // If the FlowSchema is being updated, set its condition in the next reconciliation.
         let status_update = match (&maintained, schema) {
             (None, Some(schema)) => update_dangling_condition(view, schema),
             _ => None,
@@ -70,7 +71,7 @@ impl Controller for FlowControlController {
     }
 }
 
-/// Makes, renews or removes an object that is the cluster's own.
+/// Creates, updates or deletes a default FlowSchema or priority level.
 fn ensure_default<T: Typed + Written>(
     kind: &Kind,
     key: &ObjectKey,
@@ -102,19 +103,19 @@ fn ensure_default<T: Typed + Written>(
         let reason = "the auto-updated object is not a default in this release";
         return (annotation == Some("true")).then(|| Intent::new(NAME, reason, action));
     };
-    // How much the exempt level lends is nobody's but the administrator's.
+    // The administrator may configure how much the `exempt` level lends, although the level is mandatory.
     let is_fixed = is_mandatory(&key.name) && wanted["spec"]["exempt"].is_null();
     let auto_update = match annotation {
         _ if is_fixed => true,
         Some("true") => true,
         Some("false") => false,
-        // From before there was the mark.
+        // Without the annotation, auto-update the object only if its spec was never modified.
         _ => meta::generation(&stored) == 1,
     };
     let mut updated = stored.clone();
     meta::set_annotation(&mut updated, AUTO_UPDATE, &auto_update.to_string());
     if auto_update {
-        // Written in the same way, so that only what differs does.
+        // Round-trip through the type, so that the comparison finds only real differences.
         let wanted: Value = T::read(wanted).map(|wanted| object_value(&wanted)).ok()?;
         updated["spec"] = wanted["spec"].clone();
     }
@@ -129,7 +130,8 @@ fn ensure_default<T: Typed + Written>(
     (updated != stored).then(|| Intent::new(NAME, reason, action))
 }
 
-/// Whether the schema's level is there, as its condition and in Kubernetes' words.
+/// Returns a status update for the FlowSchema's `Dangling` condition, which reports whether its priority level exists.
+/// The message is that of Kubernetes.
 fn update_dangling_condition(view: &View, schema: &Arc<FlowSchema>) -> Option<Intent> {
     if schema.metadata.deletion_timestamp.is_some() {
         return None;

@@ -1,7 +1,7 @@
-//! Garbage collection by owner references: what all owners have left is deleted; an owner deleted
-//! in the foreground waits for its dependents; one deleted as an orphaner lets them go.
+//! Garbage collector: deletes objects whose owners no longer exist, and implements foreground and orphan cascading
+//! deletion.
 //!
-//! Keys are uids (as the name of a cluster-scoped key): an object is looked at whatever its kind.
+//! Keys are UIDs, stored as the name of a cluster-scoped key, so objects of every kind are handled alike.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +17,7 @@ const NAME: &str = "generic-garbage-collector";
 const FOREGROUND: &str = "foregroundDeletion";
 const ORPHAN: &str = "orphan";
 
-/// Most writes of one reconciliation; the next goes on when the view has seen these.
+/// Maximum number of writes per reconciliation. The next one continues once the view reflects them.
 const MAX_WRITES: usize = 500;
 
 pub(crate) struct GarbageCollector;
@@ -74,7 +74,7 @@ impl Controller for GarbageCollector {
             if !same {
                 uids.extend(dependents(view, before.metadata()).filter_map(|it| own(&it)));
             }
-            // An owner in foreground deletion waits for this one to go, or to be let go.
+            // A terminating owner may be waiting for this dependent to be deleted or orphaned.
             for owner in before.metadata().owner_references.iter().flatten() {
                 let waits = view
                     .by_uid(&owner.uid)
@@ -111,10 +111,10 @@ fn dependents<'a>(view: &'a View, owner: &ObjectMeta) -> impl Iterator<Item = Ob
     view.dependents_of(owner.uid.as_deref().unwrap_or_default())
 }
 
-/// What an owner reference leads to.
+/// The state of the object that an owner reference points to.
 enum Owner {
     Solid,
-    /// Deleted in the foreground; it goes when its dependents have.
+    /// The owner is in foreground deletion and is removed after its dependents.
     Waiting,
     Absent(Absent),
 }
@@ -127,7 +127,7 @@ fn resolve(view: &View, dependent: &ObjectMeta, reference: &OwnerReference) -> O
             Owner::Solid
         });
     }
-    // A kind this cluster does not serve can not be looked up: its dependents are left alone.
+    // An owner of a kind that the cluster does not serve cannot be looked up, so its dependents are left alone.
     let kind = view
         .kinds()
         .find_kind(&reference.api_version, &reference.kind)?
@@ -145,7 +145,7 @@ fn resolve(view: &View, dependent: &ObjectMeta, reference: &OwnerReference) -> O
     }))
 }
 
-/// Deletes an object without a solid owner, or strikes the absent ones from its references.
+/// Deletes an object that has no live owner. If it has one, removes only the references to absent or waiting owners.
 fn collect(view: &View, object: &Object, plan: &mut Plan) {
     let metadata = object.metadata();
     let references = metadata.owner_references.as_deref().unwrap_or_default();
@@ -209,7 +209,7 @@ fn collect(view: &View, object: &Object, plan: &mut Plan) {
                 namespace: metadata.namespace.clone().unwrap_or_default(),
                 name: metadata.name.clone().unwrap_or_default(),
                 uid: metadata.uid.clone().unwrap_or_default(),
-                // An owner may have been added since.
+                // Use the resource version as a precondition, because an owner may have been added in the meantime.
                 resource_version: metadata.resource_version.clone().filter(|_| !waiting),
                 grace_seconds: None,
                 propagation,
@@ -246,8 +246,8 @@ fn finish_foreground(view: &View, owner: &Object, plan: &mut Plan) {
     }
 }
 
-/// Whether this dependent waits for its owner in turn, itself or by others: objects that own each other in a circle would
-/// all wait for ever.
+/// Returns true if this dependent is in turn waiting for its owner, directly or transitively. Without this check,
+/// objects in an ownership cycle would deadlock in foreground deletion.
 fn waits_for_owner(view: &View, dependent: &Object, owner_uid: &str) -> bool {
     let mut seen = BTreeSet::new();
     let mut next = vec![dependent.clone()];

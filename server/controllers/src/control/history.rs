@@ -1,4 +1,5 @@
-//! The numbered past of what has no ReplicaSets: a ControllerRevision for each template, as `kubectl rollout` reads it.
+//! ControllerRevision history for StatefulSets and DaemonSets: one revision per pod template, in the format that
+//! `kubectl rollout` reads.
 
 use std::sync::Arc;
 
@@ -18,13 +19,13 @@ use crate::intent::{Action, Intent, Plan, Propagation};
 use crate::key::ObjectKey;
 use crate::view::{Object, View, controller_of};
 
-/// On pods and revisions: which template it is.
+/// Label on pods and ControllerRevisions that identifies the template.
 pub(super) const HASH_LABEL: &str = "controller-revision-hash";
 
-/// One template, in the order of time.
+/// One revision of the pod template.
 pub(super) struct Revision {
     pub name: String,
-    /// Tells this template from the owner's others.
+    /// Distinguishes this template from the owner's other templates.
     pub hash: String,
     pub template: PodTemplateSpec,
     stored: Option<Arc<ControllerRevision>>,
@@ -32,14 +33,14 @@ pub(super) struct Revision {
 
 pub(super) struct History {
     pub current: Revision,
-    /// Oldest first.
+    /// Previous revisions, oldest first.
     pub old: Vec<Revision>,
 }
 
-/// Two templates have the same hash: the owner has to count that.
+/// Error for a template hash collision. The owner must increment its `collisionCount`.
 pub(super) struct Collision;
 
-/// What `kubectl rollout undo` applies to the owner.
+/// Returns the patch that `kubectl rollout undo` applies to the owner to restore this template.
 fn data(template: &PodTemplateSpec) -> Value {
     let mut template = template.write().unwrap_or_default();
     template["$patch"] = json!("replace");
@@ -70,7 +71,8 @@ fn revision(stored: &Arc<ControllerRevision>) -> Revision {
     }
 }
 
-/// The owner's past, with the writes that it takes for the present to be its newest part.
+/// Returns the owner's revision history, and adds the writes to `plan` that make the current template its latest
+/// revision.
 pub(super) fn history(
     view: &View,
     parent: &Parent<'_>,
@@ -154,7 +156,7 @@ pub(super) fn history(
 }
 
 impl History {
-    /// Deletes the oldest of those that nothing is made from any more, but for the last `limit`.
+    /// Deletes the oldest revisions that are not in use, keeping the latest `limit` of them.
     pub fn truncate_history(
         &self,
         parent: &Parent<'_>,
@@ -162,7 +164,7 @@ impl History {
         is_live: impl Fn(&Revision) -> bool,
         plan: &mut Plan,
     ) {
-        // A negative one is none.
+        // A negative limit means unlimited.
         let limit = usize::try_from(limit.unwrap_or(10)).unwrap_or(usize::MAX);
         let unused: Vec<&Revision> = self.old.iter().filter(|it| !is_live(it)).collect();
         let surplus = unused.len().saturating_sub(limit);

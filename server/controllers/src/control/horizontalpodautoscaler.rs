@@ -1,5 +1,5 @@
-//! HorizontalPodAutoscaler: gives its target as many pods as their use asks for, in the words and by the rules of
-//! Kubernetes' documentation. It looks anew whenever pods were measured.
+//! HorizontalPodAutoscaler (HPA) controller: scales a workload to the replica count that its metrics require, with the
+//! algorithm and messages of Kubernetes. It reconciles whenever new pod metrics arrive.
 
 mod behavior;
 mod calculation;
@@ -27,7 +27,7 @@ use calculation::{Failure, MetricContext, Proposal, propose};
 pub use custom_metrics::metric_queries;
 
 const NAME: &str = "horizontal-pod-autoscaler";
-/// The kinds that have a scale.
+/// The kinds that an HPA can scale.
 const SCALABLE_KINDS: [&Kind; 4] = [
     kinds::DEPLOYMENT,
     kinds::REPLICA_SET,
@@ -52,7 +52,7 @@ impl Controller for HpaController {
         if kind == kinds::HORIZONTAL_POD_AUTOSCALER {
             return after.map(Object::key).into_iter().collect();
         }
-        // What changes in a target is looked at with the next measurement, but for its coming and going.
+        // React only to the creation or deletion of a target. Other changes are picked up with the next metrics.
         let ((None, Some(target)) | (Some(target), None)) = (before, after) else {
             return Vec::new();
         };
@@ -105,7 +105,7 @@ const ABLE_TO_SCALE: &str = "AbleToScale";
 const SCALING_ACTIVE: &str = "ScalingActive";
 const SCALING_LIMITED: &str = "ScalingLimited";
 
-/// Compares the target's size with what is wanted.
+/// Computes the target's desired replica count, and scales the target if its current count differs.
 fn reconcile_autoscaler(
     view: &View,
     key: &ObjectKey,
@@ -131,7 +131,8 @@ fn reconcile_autoscaler(
         let cause = "Current number of replicas below Spec.MinReplicas";
         return report.rescale(target, min_replicas, cause);
     }
-    // What was measured before the last step says nothing of what came of it. That has whole seconds.
+    // Ignore metrics collected before the last scaling, because they do not reflect its effect. Add a second because
+    // `lastScaleTime` is truncated to whole seconds.
     let scaled = autoscaler.status.as_ref();
     let scaled = scaled.and_then(|status| status.last_scale_time.as_ref());
     let Some(measured) = view.pod_metrics().filter(|measured| {
@@ -144,7 +145,7 @@ fn reconcile_autoscaler(
     let mut history = view.scaling_history(key).cloned().unwrap_or_default();
     let mut recommended = Vec::new();
     if history.has_no_recommendations() {
-        // A leader that has just begun does not know what was recommended before.
+        // A newly elected leader has no recommendation history, so seed it with the current replica count.
         recommended.push(current);
         history = history.with_recommendation(current, view.now());
     }
@@ -204,7 +205,8 @@ fn reconcile_autoscaler(
     plan
 }
 
-/// The most pods that any metric asks for, and which one does. While one is unknown none are taken away.
+/// Returns the highest replica count that any metric proposes, and that metric's description. Fails instead of scaling
+/// down if any metric is unavailable.
 fn compute_replicas(
     context: &MetricContext<'_>,
     report: &mut StatusBuilder<'_>,
@@ -261,7 +263,7 @@ fn compute_replicas(
     ))
 }
 
-/// What is scaled.
+/// The workload that an HPA scales.
 struct Target {
     kind: &'static Kind,
     metadata: ObjectMeta,
@@ -327,7 +329,7 @@ impl Target {
     }
 }
 
-/// Whether other autoscalers decide about the same pods: none of them does then.
+/// Returns an error message if other HPAs select the same pods, in which case none of them scales.
 fn ambiguous_selector_error(
     view: &View,
     key: &ObjectKey,
@@ -355,7 +357,7 @@ fn ambiguous_selector_error(
     ))
 }
 
-/// The status as it is to be, and what there is to tell of it.
+/// The HPA status being built, and the events to emit with it.
 struct StatusBuilder<'a> {
     view: &'a View,
     autoscaler: &'a Arc<HorizontalPodAutoscaler>,
@@ -393,7 +395,7 @@ impl<'a> StatusBuilder<'a> {
         condition.message = Some(message.to_owned());
     }
 
-    /// A condition that does not hold, with its warning.
+    /// Sets a condition to `False` and records a warning event.
     fn fail(&mut self, type_: &str, reason: &'static str, message: &str, cause: &str) {
         self.set_condition(type_, false, reason, message);
         self.warn(reason, cause);
@@ -418,7 +420,8 @@ impl<'a> StatusBuilder<'a> {
         )
     }
 
-    /// Writes the status where it changed. What was told before is not told again.
+    /// Returns a plan that updates the status if it changed. Events are emitted only if the conditions changed, so that
+    /// they are not repeated.
     fn into_plan(self) -> Plan {
         let mut plan = Plan::default();
         let old = self.autoscaler.status.as_ref();
@@ -435,7 +438,7 @@ impl<'a> StatusBuilder<'a> {
         plan
     }
 
-    /// Scales, and says so when that was done.
+    /// Returns a plan that scales the target and then updates the HPA's status.
     fn rescale(mut self, target: &Target, replicas: i32, cause: &str) -> Plan {
         let kind = kinds::HORIZONTAL_POD_AUTOSCALER;
         let metadata = &self.autoscaler.metadata;

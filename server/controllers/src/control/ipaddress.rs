@@ -1,6 +1,8 @@
-//! IPAddress: one for each address that a Service has. Those that others made are theirs.
+//! IPAddress controller: maintains one IPAddress object for each Service cluster IP. IPAddress objects managed by
+//! others are left alone.
 //!
-//! Keys: addresses. The API deals them out with the write of the Service; these objects show what it did.
+//! Keys are IP addresses. The API server allocates them when it writes the Service, and these objects only reflect that
+//! allocation.
 
 use std::net::IpAddr;
 
@@ -20,7 +22,7 @@ const FAMILY_LABEL: &str = "ipaddress.kubernetes.io/ip-family";
 
 pub(crate) struct IpAddressController;
 
-/// The addresses of a Service within the cluster.
+/// Returns the cluster IPs of a Service.
 pub(super) fn cluster_ips(service: &Service) -> impl Iterator<Item = IpAddr> {
     let all = service.spec.iter().flat_map(|spec| {
         let secondary = spec.cluster_ips.iter().flatten().skip(1);
@@ -29,7 +31,7 @@ pub(super) fn cluster_ips(service: &Service) -> impl Iterator<Item = IpAddr> {
     all.filter_map(|address| address.parse().ok())
 }
 
-/// Whether it is ours, and names somebody who does not have the address.
+/// Returns true if this controller manages the IPAddress and its parent Service does not have that address.
 fn is_outdated(view: &View, ip_address: &IPAddress, address: IpAddr) -> bool {
     let labels = ip_address.metadata.labels.as_ref();
     let managed_by = labels.and_then(|labels| labels.get(MANAGED_BY_LABEL));

@@ -1,7 +1,8 @@
-//! Job: pods run until enough of them have ended well, or too many have not.
+//! Job controller: runs pods until enough of them have succeeded or too many have failed.
 //!
-//! Every pod carries a finalizer until it is counted, so none is missed and none counts twice, whatever crashes: its uid
-//! is noted in the status first, then the finalizer goes, then the count grows and the note goes.
+//! Every pod carries a tracking finalizer until it is counted, so that it is counted exactly once despite crashes
+//! (KEP-2307). Its UID is first added to `uncountedTerminatedPods`, then the finalizer is removed, and finally the UID
+//! is replaced by an increment of the counter.
 
 mod backoff;
 mod outcome;
@@ -27,9 +28,9 @@ use outcome::{Outcome, outcome};
 use tally::Tally;
 
 const NAME: &str = "job-controller";
-/// Who a Job names in `managedBy` to be left to us.
+/// The `spec.managedBy` value that assigns a Job to this controller.
 const MANAGED_BY: &str = "kubernetes.io/job-controller";
-/// Keeps a pod until it is counted.
+/// Finalizer that keeps a pod until it is counted in its Job's status.
 const TRACKING_FINALIZER: &str = "batch.kubernetes.io/job-tracking";
 const JOB_NAME_LABEL: &str = "batch.kubernetes.io/job-name";
 
@@ -48,7 +49,7 @@ impl Controller for JobController {
         after: Option<&Object>,
     ) -> Vec<ObjectKey> {
         if kind == kinds::JOB {
-            // One that is gone leaves pods to let go.
+            // Enqueue a deleted Job too, because its pods still need their finalizers removed.
             return before.or(after).map(Object::key).into_iter().collect();
         }
         if let Some(Object::Namespace(namespace)) = after
@@ -92,7 +93,8 @@ impl Controller for JobController {
         };
         let selector = spec.selector.clone().unwrap_or_default();
         let pods = parent.claim_pods(view, &selector, |_| true, &mut plan);
-        // A namespace that goes waits for its pods before it deletes their Job.
+        // A terminating namespace waits for its pods before it deletes their Job, so remove the finalizers in that case
+        // too.
         if is_finished(job)
             || parent.is_terminating()
             || is_namespace_terminating(view, &key.namespace)
@@ -110,7 +112,7 @@ impl Controller for JobController {
         let status = status(view, &parent, job, spec, &tally, outcome.as_ref());
         let wrote = status.is_some();
         plan.intents.extend(status);
-        // What is counted stands in the status before a finalizer goes.
+        // Record terminated pods in the status before removing their finalizers.
         let wave = u32::from(wrote);
         for pod in &tally.counted {
             let intent_reason = "the pod is recorded in the Job's status".to_owned();
@@ -130,7 +132,7 @@ impl Controller for JobController {
     }
 }
 
-/// The Jobs that would take a pod that nobody controls.
+/// Returns the Jobs whose selector matches an orphaned pod.
 fn matching_jobs(view: &View, pod: &ObjectMeta) -> Vec<ObjectKey> {
     selecting(&view.objects.jobs, pod, |job| {
         job.spec.as_ref()?.selector.as_ref().map(Cow::Borrowed)
@@ -144,7 +146,7 @@ fn is_tracked(pod: &ObjectMeta) -> bool {
         .any(|one| one == TRACKING_FINALIZER)
 }
 
-/// The Job whose pod this once was; empty where it does not say.
+/// Returns the Job name from the pod's label, or an empty string if it has none.
 fn named_job(pod: &ObjectMeta) -> &str {
     let labels = pod.labels.as_ref();
     labels
@@ -164,7 +166,7 @@ fn is_condition_true(status: &JobStatus, type_: &str) -> bool {
     condition(status, type_).is_some_and(|it| it.status == "True")
 }
 
-/// Complete or Failed: nothing changes any more.
+/// Returns true if the Job has the terminal condition `Complete` or `Failed`.
 pub(super) fn is_finished(job: &Job) -> bool {
     let ended =
         |status| is_condition_true(status, "Complete") || is_condition_true(status, "Failed");
@@ -176,7 +178,8 @@ pub(super) fn is_complete(job: &Job) -> bool {
     status.is_some_and(|status| is_condition_true(status, "Complete"))
 }
 
-/// Pods that wait to be counted by a Job that is gone, or that is no longer theirs, would stay for ever.
+/// Removes the tracking finalizer from pods whose Job was deleted or has released them. Otherwise they could never be
+/// deleted.
 fn release_orphaned_pods(view: &View, key: &ObjectKey, plan: &mut Plan) {
     for (_, pod) in in_namespace(&view.objects.pods, &key.namespace) {
         let metadata = &pod.metadata;
@@ -186,7 +189,7 @@ fn release_orphaned_pods(view: &View, key: &ObjectKey, plan: &mut Plan) {
         let absent = match controller_of(metadata) {
             Some(owner) if !kinds::JOB.is_named_by(&owner.api_version, &owner.kind) => continue,
             Some(owner) if owner.name != key.name || view.by_uid(&owner.uid).is_some() => continue,
-            // The view may not have been told of it yet.
+            // The view may not contain the Job yet, so make its absence a precondition.
             Some(owner) => vec![Absent {
                 kind: kinds::JOB.clone(),
                 namespace: key.namespace.clone(),
@@ -204,7 +207,7 @@ fn release_orphaned_pods(view: &View, key: &ObjectKey, plan: &mut Plan) {
     }
 }
 
-/// The write that brings the status up to date, if it is not.
+/// Returns a status update for the Job, or `None` if the status is up to date.
 fn status(
     view: &View,
     parent: &Parent<'_>,
@@ -260,7 +263,7 @@ fn status(
             event = Some(parent.normal("Suspended", "Job suspended"));
         }
     } else if set("Suspended", "False", "JobResumed", "Job resumed") {
-        // The time that it may take begins again.
+        // Resuming restarts the `activeDeadlineSeconds` timer.
         new.start_time = Some(now.clone());
         event = Some(parent.normal("Resumed", "Job resumed"));
     }

@@ -1,4 +1,4 @@
-//! Finished Jobs go when their time is over: `ttlSecondsAfterFinished`.
+//! TTL-after-finished controller: deletes a finished Job once its `ttlSecondsAfterFinished` has expired.
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::batch::v1::Job;
@@ -59,7 +59,7 @@ impl Controller for TtlAfterFinishedController {
                 namespace: key.namespace.clone(),
                 name: key.name.clone(),
                 uid: job.metadata.uid.clone().unwrap_or_default(),
-                // Somebody may have given it more time.
+                // The TTL may have been extended in the meantime.
                 resource_version: job.metadata.resource_version.clone(),
                 grace_seconds: None,
                 propagation: Propagation::Foreground,

@@ -1,6 +1,8 @@
-//! Services of type LoadBalancer: each has an address of its own where there is a pool of them. Otherwise their addresses
-//! are those of the nodes, which answer for every Service: a node that is lost takes its address back with it, and a
-//! port that leads to another Service already is not given twice.
+//! Load balancer controller for Services of type `LoadBalancer`.
+//!
+//! If an address pool applies, each Service gets its own IP from it. Otherwise the Service is exposed on the node IPs,
+//! which all Services share. In that case a node's IP is withdrawn when the node is lost, and a port that another
+//! Service already uses is rejected.
 
 mod pool;
 mod ports;
@@ -22,11 +24,11 @@ use crate::view::{Object, View, in_namespace};
 use pool::Allocation;
 
 const NAME: &str = "service-load-balancer-controller";
-/// On a node that is not to answer for Services.
+/// Label that excludes a node from load balancers.
 const EXCLUDED_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
-/// Kubernetes' condition for ports that a load balancer could not take.
+/// The Kubernetes condition for ports that a load balancer could not expose.
 const PORTS_ERROR: &str = "LoadBalancerPortsError";
-/// The class of Services that are to have the nodes' addresses, although there are pools.
+/// The `loadBalancerClass` that exposes a Service on the node IPs even if address pools exist.
 const NODES_CLASS: &str = "trireme.io/nodes";
 
 pub(crate) struct LoadBalancerController;
@@ -43,7 +45,7 @@ fn class(service: &Service) -> &str {
     field(service, |spec| spec.load_balancer_class.as_deref())
 }
 
-/// Another implementation, named by its class, answers for it.
+/// Returns true if the Service's `loadBalancerClass` belongs to another implementation.
 fn has_other_class(service: &Service) -> bool {
     !matches!(class(service), "" | NODES_CLASS)
 }
@@ -52,7 +54,7 @@ fn is_local(service: &Service) -> bool {
     field(service, |spec| spec.external_traffic_policy.as_deref()) == "Local"
 }
 
-/// Addresses that the status says.
+/// Returns the IPs in `status.loadBalancer.ingress`.
 fn ingress_ips(service: &Service) -> Vec<&str> {
     service
         .status
@@ -63,7 +65,7 @@ fn ingress_ips(service: &Service) -> Vec<&str> {
         .collect()
 }
 
-/// What of a node matters here: its addresses, if it answers for Services.
+/// Returns a node's internal IPs, or none if the node is excluded, terminating or not ready.
 fn addresses(node: &Node) -> Vec<IpAddr> {
     let excluded = node
         .metadata
@@ -93,7 +95,7 @@ fn name_of(node: &Node) -> &str {
     node.metadata.name.as_deref().unwrap_or_default()
 }
 
-/// Names of the nodes with ready endpoints of the Service.
+/// Returns the names of the nodes that have ready endpoints of the Service.
 fn endpoint_nodes(view: &View, service: &ObjectKey) -> BTreeSet<String> {
     view.slices_of(service)
         .flat_map(|slice| slice.endpoints.iter().flatten())
@@ -113,7 +115,7 @@ fn load_balancers(view: &View) -> impl Iterator<Item = ObjectKey> + '_ {
         .map(|(key, _)| key.clone())
 }
 
-/// Those that have no address yet.
+/// Returns the `LoadBalancer` Services that have no IP yet.
 fn pending_services(view: &View) -> impl Iterator<Item = ObjectKey> + '_ {
     let all = load_balancers(view);
     all.filter(|key| {
@@ -122,7 +124,7 @@ fn pending_services(view: &View) -> impl Iterator<Item = ObjectKey> + '_ {
     })
 }
 
-/// Where a Service is reached, and what there is to say of it.
+/// The IPs at which a Service is exposed, with the conditions and the event to report.
 struct Exposure {
     addresses: BTreeSet<IpAddr>,
     findings: Vec<DesiredCondition>,
@@ -222,7 +224,7 @@ impl Controller for LoadBalancerController {
                 service.map_or_else(Vec::new, |it| metallb::allocated_ips_typed(it))
             };
             let own = after.map(Object::key);
-            // Others may wait for its ports, or for its address.
+            // Other Services may be waiting for this Service's ports or IP.
             if claim(&before) != claim(&now) {
                 return load_balancers(view).chain(own).collect();
             }

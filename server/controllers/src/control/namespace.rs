@@ -1,4 +1,5 @@
-//! Namespace: deletes what is in a namespace that is being deleted, its pods first, then lets it go; says what holds it.
+//! Namespace controller: deletes the content of a terminating namespace, pods first, and then removes its finalizer.
+//! Reports in conditions what is blocking the deletion.
 
 mod deletion_conditions;
 
@@ -15,7 +16,7 @@ const NAME: &str = "namespace-controller";
 const FINALIZER: &str = "kubernetes";
 const TERMINATING: &str = "Terminating";
 
-/// Most deletions of one reconciliation; the next goes on when the view has seen these.
+/// Maximum number of deletions per reconciliation. The next one continues once the view reflects them.
 const MAX_DELETIONS: usize = 500;
 
 pub(crate) struct NamespaceController;
@@ -35,7 +36,7 @@ impl Controller for NamespaceController {
         if kind == kinds::NAMESPACE {
             return after.map(Object::key).into_iter().collect();
         }
-        // What is in a namespace matters only while it is being emptied.
+        // Changes to namespaced objects matter only while their namespace is terminating.
         let namespace = before
             .or(after)
             .and_then(|object| object.metadata().namespace.clone())
@@ -106,7 +107,7 @@ impl Controller for NamespaceController {
     }
 }
 
-/// Everything is being deleted, and something holds it.
+/// Updates the conditions of a namespace whose remaining objects are all terminating, to show what blocks its deletion.
 fn update_deletion_conditions(
     view: &View,
     namespace: &Namespace,
@@ -138,11 +139,12 @@ fn update_deletion_conditions(
     }
 }
 
-/// Deletes what is not being deleted yet. Answers what is still there.
+/// Deletes the objects in the namespace that are not already terminating. Returns the remaining content.
 fn delete_content(view: &View, namespace: &str, plan: &mut Plan) -> RemainingContent {
     let mut remaining = RemainingContent::default();
     let watched = view.kinds().watchable();
-    // A pod must not outlive the policies that guard it, nor what it needs to end well.
+    // Delete pods first. A pod must not outlive the policies that protect it, or the objects that it needs to shut down
+    // gracefully.
     let has_pods = !view.keys(kinds::POD, Some(namespace)).is_empty();
     let is_due = |kind: &&Kind| kind.is_namespaced() && (!has_pods || *kind == kinds::POD);
     for kind in watched.iter().filter(is_due) {

@@ -1,5 +1,5 @@
-//! Node addresses: every node gets its own range of pod addresses, cut from the cluster's, of each family that the
-//! cluster has. Nodes that were there before the second family get theirs as well.
+//! Node IPAM controller: allocates each node one pod CIDR per IP family from the cluster CIDRs. When a cluster becomes
+//! dual-stack, existing nodes also get a CIDR of the secondary family.
 
 use k8s_openapi::api::core::v1::Node;
 use serde_json::json;
@@ -13,18 +13,18 @@ use crate::view::{Object, View};
 
 const NAME: &str = "node-ipam-controller";
 
-/// All nodes are looked at under one key: two ranges handed out side by side could be the same.
+/// The single key for all nodes. Concurrent reconciliations could allocate the same CIDR twice.
 const ALL: &str = "nodes";
 
 pub(crate) struct NodeIpamController {
-    /// The range of the first family; behind one of IPv6, that of IPv4 if there is one.
+    /// The cluster CIDR of the primary IP family. If that is IPv6, an IPv4 CIDR may follow after a comma.
     pub cluster_cidr: String,
     pub node_prefix: u8,
-    /// Where the cluster has it.
+    /// The cluster's IPv6 CIDRs, if IPv6 is enabled.
     pub ipv6: Option<Ipv6>,
 }
 
-/// The free parts of a range in order, given those in use (which may have other sizes).
+/// Returns the free subnets of a CIDR in order. The subnets in `used` may have other prefix lengths.
 fn free_subnets(
     cidr: Option<IpRange>,
     prefix: u8,
@@ -34,7 +34,7 @@ fn free_subnets(
     parts.filter(move |part| !used.iter().any(|taken| taken.overlaps(part)))
 }
 
-/// What a node has, the first family first.
+/// Returns a node's pod CIDRs, primary IP family first.
 fn pod_cidrs(node: &Node) -> Vec<IpRange> {
     let spec = node.spec.as_ref();
     let all = spec.and_then(|spec| spec.pod_cidrs.as_ref());
@@ -54,7 +54,7 @@ fn pod_cidrs(node: &Node) -> Vec<IpRange> {
 }
 
 impl NodeIpamController {
-    /// The cluster's ranges, the first family's first, each with the size of a node's part.
+    /// Returns the cluster CIDRs, primary IP family first, each with the prefix length of a node's subnet.
     fn cluster_cidrs(&self) -> impl Iterator<Item = (IpRange, u8)> {
         let named = self.cluster_cidr.split(',');
         let named = named.filter_map(|text| text.parse::<IpRange>().ok());
@@ -97,7 +97,7 @@ impl Controller for NodeIpamController {
         if kind != kinds::NODE {
             return Vec::new();
         }
-        // A node that leaves frees its range for one that waits.
+        // Deleting a node frees its CIDR for a node that is waiting for one.
         let waits = match after {
             Some(Object::Node(node)) => self.needs_cidr(node),
             _ => view.nodes().any(|node| self.needs_cidr(node)),
@@ -160,8 +160,8 @@ impl Controller for NodeIpamController {
                     namespace: String::new(),
                     name,
                     subresource: Subresource::Main,
-                    // No resource version: the fields are empty until they are set once and for all, and
-                    // the node's heartbeats would make a conflict of every other attempt.
+                    // The patch has no resource version precondition. The fields are immutable once set, and node
+                    // heartbeats would cause frequent conflicts.
                     patch,
                 },
             ));

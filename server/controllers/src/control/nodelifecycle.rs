@@ -1,9 +1,10 @@
-//! Node life: a node that stays silent is marked Unknown and tainted, its pods no longer ready; a
-//! node that says it is not well is tainted; all is taken back when the node is.
+//! Node lifecycle controller. When a node stops sending heartbeats, sets its conditions to `Unknown`, taints it and
+//! marks its pods not ready. Also taints nodes that report an unhealthy condition, and removes the taints when they
+//! recover.
 //!
-//! Silence is judged by when this view last saw a sign of life (see [`crate::view`]), never by
-//! comparing the clocks of two machines. When nobody can be heard the fault is likely ours: then no
-//! node gets the taint that evicts.
+//! Heartbeat age is measured from when this view observed the last one (see [`crate::view`]), never by comparing the
+//! clocks of two machines. If no node sends heartbeats, the control plane is probably the one that is cut off, so no
+//! node gets a `NoExecute` taint.
 
 mod disruption;
 
@@ -25,10 +26,10 @@ use disruption::Disruption;
 
 const NAME: &str = "node-lifecycle-controller";
 
-/// A node that gave no sign of life for this long counts as lost. Its agent renews several times
-/// within it, so that one lost message does not empty a node.
+/// A node without a heartbeat for this long is considered unreachable. The node agent renews its lease several times
+/// within this period, so that one lost renewal does not evict its pods.
 pub(super) const NODE_MONITOR_GRACE_PERIOD: SignedDuration = SignedDuration::from_secs(10);
-/// How soon a decision that was held back is looked at again.
+/// How soon to re-evaluate a node whose eviction is being held back.
 const RECHECK_INTERVAL: SignedDuration = SignedDuration::from_secs(1);
 
 const NOT_READY: &str = "node.kubernetes.io/not-ready";
@@ -37,7 +38,7 @@ const UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
 const NO_SCHEDULE: &str = "NoSchedule";
 const NO_EXECUTE: &str = "NoExecute";
 
-/// Conditions whose truth keeps new pods away, with the taint that does it.
+/// Node conditions that block scheduling when true, each with its `NoSchedule` taint.
 const CONDITION_TAINTS: [(&str, &str); 4] = [
     ("MemoryPressure", "node.kubernetes.io/memory-pressure"),
     ("DiskPressure", "node.kubernetes.io/disk-pressure"),
@@ -48,7 +49,7 @@ const CONDITION_TAINTS: [(&str, &str); 4] = [
     ),
 ];
 
-/// Conditions a node agent keeps up, all unknown once it is silent.
+/// The conditions that the node agent reports. All are set to `Unknown` when its heartbeats stop.
 const HEARTBEAT_CONDITIONS: [&str; 4] = ["Ready", "MemoryPressure", "DiskPressure", "PIDPressure"];
 
 pub(crate) struct NodeLifecycleController;
@@ -63,7 +64,7 @@ pub(super) fn ready_status(node: &Node) -> Option<&str> {
     condition(node, "Ready")
 }
 
-/// How long ago the node last gave a sign of life.
+/// Returns the time since the node's last heartbeat.
 pub(super) fn heartbeat_age(view: &View, node: &Node) -> SignedDuration {
     let name = node.metadata.name.as_deref().unwrap_or_default();
     match view.heartbeats.last_seen(name) {
@@ -91,7 +92,8 @@ impl Controller for NodeLifecycleController {
         if kind == kinds::NODE {
             return vec![ObjectKey::cluster(name)];
         }
-        // A healthy node's renewals change nothing: its timer looks at them when it is due.
+        // Ignore the lease renewals of a healthy node. Its requeue timer checks them when the grace period would
+        // expire.
         let lease = kind == kinds::LEASE && after.key().namespace == NODE_LEASE_NAMESPACE;
         let unhealthy = || {
             view.node(&name)
@@ -114,7 +116,7 @@ impl Controller for NodeLifecycleController {
         if !unreachable {
             plan.requeue(NODE_MONITOR_GRACE_PERIOD - age);
         }
-        // The state of all nodes is looked at only where it matters, not at every heartbeat.
+        // Scan all nodes only if this one is unhealthy, not on every heartbeat.
         let unhealthy = unreachable || ready_status(node) != Some("True");
         let disruption = if unhealthy {
             Disruption::of(view, node)
@@ -126,7 +128,7 @@ impl Controller for NodeLifecycleController {
                 mark_pods_not_ready(view, &key.name, &mut plan);
             }
             if mark_unknown(view, node, &mut plan) {
-                // The taints follow when the view has seen this: they are a write to the same object.
+                // The taints are a write to the same object, so update them once the view reflects this status.
                 return plan;
             }
         }
@@ -142,9 +144,9 @@ impl Controller for NodeLifecycleController {
     }
 }
 
-/// Sets every heartbeat condition of a silent node to Unknown. Answers whether that is a write.
+/// Sets all heartbeat conditions of an unreachable node to `Unknown`. Returns true if that needs a write.
 fn mark_unknown(view: &View, node: &Arc<Node>, plan: &mut Plan) -> bool {
-    // Every second for each of thousands of nodes, where none is heard.
+    // Return before cloning the node: during a full disruption, this runs every second for each of thousands of nodes.
     let is_marked = |type_: &&str| condition(node, type_) == Some("Unknown");
     if HEARTBEAT_CONDITIONS.iter().all(is_marked) {
         return false;
@@ -200,7 +202,7 @@ fn mark_unknown(view: &View, node: &Arc<Node>, plan: &mut Plan) -> bool {
     true
 }
 
-/// The pods of a lost node leave their Services' endpoints.
+/// Marks the pods of an unreachable node as not ready, which removes them from Service endpoints.
 fn mark_pods_not_ready(view: &View, node: &str, plan: &mut Plan) {
     for pod in view
         .pods_on(node)
@@ -245,7 +247,7 @@ fn is_managed_taint(taint: &Taint) -> bool {
     }
 }
 
-/// The taints this controller wants on a node, as (key, effect).
+/// Returns the taints that this controller should set on a node, as (key, effect) pairs.
 fn desired_taints(
     node: &Node,
     unreachable: bool,
@@ -255,14 +257,14 @@ fn desired_taints(
     let unhealthy = match (unreachable, ready_status(node)) {
         (false, Some("True")) => None,
         (false, Some("False") | None) => Some(NOT_READY),
-        // Back, but what it says of itself is not here yet.
+        // Heartbeats have resumed, but the node has not reported its status yet.
         (false, Some(_)) => Some(UNREACHABLE),
         (true, _) => Some(UNREACHABLE),
     };
     if let Some(key) = unhealthy {
         desired.push((key, NO_SCHEDULE));
         let has = no_execute_taint(node).is_some();
-        // A node that was never ready has nothing to evict.
+        // A node that has never reported a `Ready` condition has no pods to evict.
         let known = ready_status(node).is_some();
         let evict = if has {
             !disruption.full_disruption
@@ -284,7 +286,7 @@ fn desired_taints(
     desired
 }
 
-/// The one of ours that empties the node.
+/// Returns the `NoExecute` taint that this controller set on the node, if any.
 fn no_execute_taint(node: &Node) -> Option<&Taint> {
     let taints = node.spec.as_ref()?.taints.as_ref()?;
     taints
@@ -298,7 +300,8 @@ fn patch_taints(
     desired: Vec<(&'static str, &'static str)>,
     plan: &mut Plan,
 ) {
-    // A node that is silent and not ready by turns has had its turn once.
+    // Keep `timeAdded` when a node alternates between unreachable and not ready, so that it counts only once against
+    // the eviction rate limit.
     let since = no_execute_taint(node).and_then(|taint| taint.time_added.clone());
     let since = since.unwrap_or(Time(truncate_to_seconds(view.now())));
     let old: Vec<Taint> = node
@@ -354,7 +357,7 @@ fn patch_taints(
             namespace: String::new(),
             name: node.metadata.name.clone().unwrap_or_default(),
             subresource: Subresource::Main,
-            // A list is replaced whole, so it must be the list that was read.
+            // A merge patch replaces the whole list, so require the resource version that was read.
             patch: json!({
                 "metadata": {
                     "uid": node.metadata.uid,

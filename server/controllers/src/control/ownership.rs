@@ -1,5 +1,5 @@
-//! Claiming: a controller owns the objects its selector picks. It adopts those nobody controls and
-//! lets go of those it no longer selects, as Kubernetes' controller reference manager does.
+//! Controller references. A controller owns the objects that its selector matches: it adopts matching orphans and
+//! releases objects that stop matching, like the `ControllerRefManager` in Kubernetes.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -14,7 +14,7 @@ use crate::key::ObjectKey;
 use crate::labels::selects;
 use crate::view::{controller_of, in_namespace};
 
-/// The reference a controller puts on what it creates.
+/// Returns the owner reference that a controller sets on the objects that it creates.
 pub(crate) fn controller_reference(kind: &Kind, owner: &ObjectMeta) -> OwnerReference {
     OwnerReference {
         api_version: kind.api_version(),
@@ -26,7 +26,7 @@ pub(crate) fn controller_reference(kind: &Kind, owner: &ObjectMeta) -> OwnerRefe
     }
 }
 
-/// The workloads of an object's namespace whose selector picks it: one of them may adopt it.
+/// Returns the workloads in the object's namespace whose selector matches it, and which may therefore adopt it.
 pub(crate) fn selecting<T>(
     workloads: &BTreeMap<ObjectKey, Arc<T>>,
     object: &ObjectMeta,
@@ -39,7 +39,7 @@ pub(crate) fn selecting<T>(
         .collect()
 }
 
-/// What claiming means for one object.
+/// The result of trying to claim an object for an owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Claim {
     Owned,
@@ -48,7 +48,8 @@ pub(crate) enum Claim {
     Ignore,
 }
 
-/// `owner_leaves`: the owner is being deleted, so it adopts and releases nothing any more.
+/// Decides whether the owner keeps, adopts, releases or ignores the object. A terminating owner does not adopt or
+/// release anything.
 pub(crate) fn claim(
     owner: &ObjectMeta,
     owner_terminating: bool,
@@ -70,7 +71,7 @@ pub(crate) fn claim(
     }
 }
 
-/// A patch of an object's owner references.
+/// Returns an intent that replaces an object's owner references.
 pub(crate) fn set_owners(
     controller: &'static str,
     reason: String,
@@ -89,7 +90,7 @@ pub(crate) fn set_owners(
     )
 }
 
-/// A patch of its finalizers.
+/// Returns an intent that replaces an object's finalizers.
 pub(crate) fn set_finalizers(
     controller: &'static str,
     reason: String,
@@ -108,7 +109,7 @@ pub(crate) fn set_finalizers(
     )
 }
 
-/// The same, without one of them.
+/// Returns an intent that removes one finalizer from an object.
 pub(crate) fn without_finalizer(
     controller: &'static str,
     reason: String,
@@ -121,7 +122,8 @@ pub(crate) fn without_finalizer(
     set_finalizers(controller, reason, kind, object, &remaining)
 }
 
-/// Lists are replaced whole by a merge patch, so the resource version is part of the precondition.
+/// Returns an intent that replaces a list in an object's metadata. A merge patch replaces the whole list, so the
+/// resource version is a precondition.
 fn replace(
     controller: &'static str,
     reason: String,
@@ -148,7 +150,7 @@ fn replace(
     Intent::new(controller, reason, action)
 }
 
-/// The patch that adopts `object`.
+/// Returns the patch that adopts `object`.
 pub(crate) fn adopt(
     controller: &'static str,
     owner_kind: &Kind,
@@ -172,7 +174,7 @@ pub(crate) fn adopt(
     )
 }
 
-/// The patch that lets `object` go.
+/// Returns the patch that releases `object`.
 pub(crate) fn release(
     controller: &'static str,
     owner_kind: &Kind,
@@ -192,7 +194,7 @@ pub(crate) fn release(
     )
 }
 
-/// Keeps `finalizer` on an object until it is to go and is not `used`.
+/// Adds a protection `finalizer` to an object, and removes it once the object is terminating and not `used`.
 pub(crate) fn protect(
     controller: &'static str,
     kind: &Kind,

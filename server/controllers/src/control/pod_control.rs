@@ -1,4 +1,4 @@
-//! Pods that belong to an object: taken over, let go, made from its template and deleted.
+//! Pod operations shared by the workload controllers: adopting, releasing, creating from a template and deleting.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,10 +14,10 @@ use crate::intent::{Action, EventRecord, Intent, Plan, Propagation};
 use crate::key::ObjectKey;
 use crate::view::View;
 
-/// Longest generated name before its suffix: 63 (a label's limit, which hostnames share) less 5.
+/// Maximum length of a generated name before its suffix: 63 (the limit for labels and hostnames) minus 5.
 const MAX_GENERATED_BASE_LENGTH: usize = 58;
 
-/// An object that has pods, and the controller that decides for it.
+/// A workload that owns pods, and the name of the controller that reconciles it.
 #[derive(Clone, Copy)]
 pub(super) struct Parent<'a> {
     pub controller: &'static str,
@@ -34,12 +34,13 @@ impl<'a> Parent<'a> {
         self.metadata.namespace.as_deref().unwrap_or_default()
     }
 
-    /// Whether it is being deleted, so that it adopts, creates and deletes nothing any more.
+    /// Returns true if the workload is being deleted, in which case it does not adopt, create or delete pods.
     pub fn is_terminating(&self) -> bool {
         self.metadata.deletion_timestamp.is_some()
     }
 
-    /// Its pods, with those that it adopts by this plan; those that it no longer selects are let go.
+    /// Returns the workload's pods, including those that this plan adopts. Releases pods that its selector has stopped
+    /// matching.
     pub fn claim_pods<'v>(
         &self,
         view: &'v View,
@@ -68,7 +69,7 @@ impl<'a> Parent<'a> {
         pods
     }
 
-    /// A pod of the template, without a name.
+    /// Builds an unnamed pod from the template.
     pub fn pod(&self, template: Option<&PodTemplateSpec>) -> Pod {
         let template = template.cloned().unwrap_or_default();
         let metadata = template.metadata.unwrap_or_default();
@@ -127,7 +128,7 @@ impl<'a> Parent<'a> {
     }
 }
 
-/// Names that are drawn for pods and that none has yet.
+/// Generates random pod names that are not in use.
 pub(super) struct NameGenerator<'v> {
     view: &'v View,
     namespace: String,
@@ -146,7 +147,7 @@ impl<'v> NameGenerator<'v> {
         }
     }
 
-    /// Gives the pod a name that begins with `base`.
+    /// Gives the pod a generated name that starts with `base`.
     pub fn assign(&mut self, pod: &mut Pod, base: &str) {
         let mut base = format!("{base}-");
         base.truncate(MAX_GENERATED_BASE_LENGTH);
@@ -163,12 +164,12 @@ impl<'v> NameGenerator<'v> {
     }
 }
 
-/// Creation waves of 1, 2, 4, …: the wave of the `index`-th creation.
+/// Returns the slow-start batch of the `index`-th pod creation. Batches have sizes 1, 2, 4 and so on.
 pub(super) fn slow_start_wave(index: usize) -> u32 {
     (index + 1).ilog2()
 }
 
-/// The write that takes a finalizer from a pod.
+/// Returns an intent that removes a finalizer from a pod.
 pub(super) fn without_finalizer(
     controller: &'static str,
     reason: String,

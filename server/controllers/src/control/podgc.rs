@@ -1,8 +1,9 @@
-//! Pod garbage: pods on nodes that are gone, pods deleted before they had a node, and the oldest of
-//! too many finished ones. Who has not ended has failed: no node will say so, and Jobs count pods by their phase.
+//! Pod garbage collector (PodGC): deletes pods on deleted nodes, terminating pods that were never scheduled, and the
+//! oldest terminated pods above a threshold. An unfinished pod is first marked `Failed`, because no node will do so and
+//! Jobs count pods by phase.
 //!
-//! Keys: `<namespace>/<pod>` for one pod, a bare node name for the pods of an absent node, and
-//! [`FINISHED_PODS_KEY`] for the count of finished pods.
+//! Keys are `<namespace>/<pod>` for one pod, a node name for the pods of a missing node, and [`FINISHED_PODS_KEY`] for
+//! the terminated pod threshold.
 
 use std::sync::Arc;
 
@@ -18,16 +19,16 @@ use crate::view::{Object, View};
 
 const NAME: &str = "pod-garbage-collector";
 
-/// Finished pods that are kept for people to look at, as in Kubernetes.
+/// Number of terminated pods kept for inspection: the default of `--terminated-pod-gc-threshold` in Kubernetes.
 const MAX_FINISHED_PODS: usize = 12_500;
-/// Most deletions of one reconciliation; the next goes on when the view has seen these.
+/// Maximum number of deletions per reconciliation. The next one continues once the view reflects them.
 const MAX_DELETIONS: usize = 500;
-/// Pods stay this long on a node that is not there, as in Kubernetes: one that was deleted by mistake registers again
-/// and finds them running.
+/// How long pods are kept after their Node object disappears, as in Kubernetes. A node that was deleted by mistake can
+/// register again and keep them running.
 const QUARANTINE: SignedDuration = SignedDuration::from_secs(40);
-/// No node can have this name, for its slash.
+/// The key for enforcing the terminated pod threshold. The slash ensures that it is never a node name.
 const FINISHED_PODS_KEY: &str = "finished/pods";
-/// Set by an operator who has made sure that a node is off.
+/// Taint that an operator sets after confirming that a node is shut down.
 const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 
 pub(crate) struct PodGcController;
@@ -151,7 +152,8 @@ fn is_out_of_service(node: &Arc<Node>) -> bool {
     tainted && ready != Some("True")
 }
 
-/// Says that the pod has failed, then deletes it, as far as neither was done. `node`: the one that must be gone for that.
+/// Marks the pod `Failed` and then force-deletes it, skipping steps that are already done. If `node` is set, that
+/// node's absence is a precondition.
 fn remove(view: &View, pod: &Arc<Pod>, reason: &str, node: Option<Absent>, plan: &mut Plan) {
     let fails = !is_finished(pod);
     if fails {
@@ -169,7 +171,7 @@ fn remove(view: &View, pod: &Arc<Pod>, reason: &str, node: Option<Absent>, plan:
         let intent = Intent::new(NAME, reason, action);
         plan.push(intent.provided_absent(node.iter().cloned().collect()));
     }
-    // One that was told already is kept by somebody's finalizer.
+    // The pod was already force-deleted, and only a finalizer keeps it.
     if is_terminating(pod) && pod.metadata.deletion_grace_period_seconds == Some(0) {
         return;
     }
@@ -179,7 +181,7 @@ fn remove(view: &View, pod: &Arc<Pod>, reason: &str, node: Option<Absent>, plan:
         name: pod.metadata.name.clone().unwrap_or_default(),
         uid: pod.metadata.uid.clone().unwrap_or_default(),
         resource_version: None,
-        // Nobody is left to confirm that it stopped.
+        // Force the deletion, because no node agent will confirm that the pod stopped.
         grace_seconds: Some(0),
         propagation: Propagation::Background,
     };

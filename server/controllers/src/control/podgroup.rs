@@ -1,5 +1,6 @@
-//! Says of each PodGroup whether its pods have nodes, and of one as scheduler plugins have it how far they are. What keeps
-//! them from nodes is the scheduler's to say, in their own conditions.
+//! PodGroup status controller. For the built-in PodGroup, reports whether its pods are scheduled. For the
+//! scheduler-plugins (coscheduling) PodGroup, reports its phase and pod counts. The scheduler itself reports why a pod
+//! is unschedulable, in the pod's conditions.
 
 use std::sync::Arc;
 
@@ -75,7 +76,7 @@ impl Controller for PodGroupController {
     }
 }
 
-/// The status with what there is to say about nodes. A group that had them once keeps having had them.
+/// Returns the status with the `PodGroupScheduled` condition updated. Once true, the condition stays true.
 fn scheduling_status(view: &View, key: &ObjectKey, group: &PodGroup, old: &Value) -> Value {
     let mut conditions = old["conditions"].as_array().cloned().unwrap_or_default();
     let existing = conditions.iter().position(|it| it["type"] == SCHEDULED);
@@ -113,7 +114,7 @@ fn scheduling_status(view: &View, key: &ObjectKey, group: &PodGroup, old: &Value
     new
 }
 
-/// What the first pod that waits says about it.
+/// Returns the `PodScheduled` message of the group's first unschedulable pod.
 fn unschedulable_message(view: &View, key: &ObjectKey) -> Option<String> {
     let pods = view.pods_in(kinds::POD_GROUP, key);
     let mut waiting = pods.filter(|pod| node_of(pod).is_none());
@@ -124,7 +125,7 @@ fn unschedulable_message(view: &View, key: &ObjectKey) -> Option<String> {
     })
 }
 
-/// How far the pods of a group are, in the words of the plugins' own controller.
+/// Returns the status of a coscheduling PodGroup, with the phases that the scheduler-plugins controller uses.
 fn coscheduling_status(view: &View, key: &ObjectKey, group: &PodGroup, old: &Value) -> Value {
     let phase = old["phase"].as_str().unwrap_or_default();
     if ["Finished", "Failed"].contains(&phase) {
@@ -184,7 +185,7 @@ fn owners(pod: &Pod) -> Vec<String> {
         .collect()
 }
 
-/// As statuses carry it.
+/// Formats a timestamp for a status field, in whole seconds.
 fn time(at: Timestamp) -> Value {
     truncate_to_seconds(at).to_string().into()
 }

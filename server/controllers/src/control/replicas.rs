@@ -1,4 +1,5 @@
-//! As many active pods as asked for, whoever asks: adopting, creating and deleting them, and counting what there is.
+//! Replica management shared by the ReplicaSet and ReplicationController controllers: adopts, creates, deletes and
+//! counts pods to maintain the desired number.
 
 mod ranking;
 
@@ -16,11 +17,11 @@ use crate::pod::{availability, is_active, is_finished, is_ready, is_terminating}
 use crate::view::{Object, View, controller_of};
 pub(super) use ranking::pods_to_delete;
 
-/// Most pods one reconciliation creates or deletes, as in Kubernetes: the next one goes on when the
-/// view has seen these.
+/// Maximum number of pods that one reconciliation creates or deletes, as in Kubernetes. The next one continues once the
+/// view reflects them.
 pub(super) const BURST_REPLICAS: usize = 500;
 
-/// An object that asks for a number of pods.
+/// A ReplicaSet or ReplicationController, reduced to the fields that determine its pods.
 pub(super) struct ReplicatedWorkload<'a> {
     pub parent: Parent<'a>,
     pub replicas: i32,
@@ -29,19 +30,19 @@ pub(super) struct ReplicatedWorkload<'a> {
     pub min_ready_seconds: i32,
 }
 
-/// What there is of its pods, and why there are not more.
+/// A workload's pod counts, and the error that prevents creating more pods, if any.
 pub(super) struct Counts<'a> {
     pub active: i32,
     pub labelled: Option<i32>,
     pub ready: Option<i32>,
     pub available: Option<i32>,
     pub terminating: i32,
-    /// The last refusal of a pod that is missing still.
+    /// The last pod creation error, as long as pods are still missing.
     pub create_error: Option<&'a str>,
 }
 
-/// Keys of the keepers of one kind that a change of a pod concerns: the one that controls it, else every one that
-/// `selecting` finds for it.
+/// Returns the workloads of one kind to reconcile after a pod change: the pod's controller or, for an orphan, all those
+/// that `selecting` returns.
 pub(super) fn workloads_for_pod(
     kind: &Kind,
     before: Option<&Object>,
@@ -65,7 +66,8 @@ pub(super) fn workloads_for_pod(
     keys
 }
 
-/// What is still missing for `keeper`; `status` answers the write that brings its status up to these counts, if any.
+/// Returns the plan that brings `workload` to its desired replica count. `status` returns the status update for the
+/// given counts, if one is needed.
 pub(super) fn manage_replicas<'v>(
     view: &'v View,
     workload: &ReplicatedWorkload<'_>,

@@ -1,4 +1,4 @@
-//! ReplicaSet: as many active pods as asked for.
+//! ReplicaSet controller: maintains the desired number of active pods.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -93,7 +93,8 @@ fn status(view: &View, set: &Arc<ReplicaSet>, counts: Counts<'_>) -> Option<Inte
     ))
 }
 
-/// `ReplicaFailure` while the API refuses our pods; other conditions stay as they are.
+/// Returns the conditions with `ReplicaFailure` set while the API server rejects pod creation. Other conditions are
+/// unchanged.
 fn conditions(
     old: Option<&[ReplicaSetCondition]>,
     create_error: Option<&str>,

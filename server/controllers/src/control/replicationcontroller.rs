@@ -1,4 +1,5 @@
-//! ReplicationController: a ReplicaSet whose selector is plain labels. What pods it wants is decided as for one.
+//! ReplicationController controller. It shares its logic with the ReplicaSet controller, but the selector is a plain
+//! label map.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -111,7 +112,8 @@ fn status(
     ))
 }
 
-/// `ReplicaFailure` while the API refuses our pods; other conditions stay as they are.
+/// Returns the conditions with `ReplicaFailure` set while the API server rejects pod creation. Other conditions are
+/// unchanged.
 fn conditions(
     old: Option<&[ReplicationControllerCondition]>,
     create_error: Option<&str>,

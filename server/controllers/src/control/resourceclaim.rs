@@ -1,5 +1,6 @@
-//! Gives a pod the claims for devices that it wants from templates, and names them in its status. For a pod that came to its
-//! node without the scheduler it reserves those claims that have their devices.
+//! ResourceClaim controller (DRA): creates a pod's ResourceClaims from their templates and records their names in the
+//! pod's status. For a pod that was bound without the scheduler, it also reserves the claims that are already
+//! allocated.
 
 use std::sync::Arc;
 
@@ -121,7 +122,8 @@ fn reserve(claim: &ResourceClaim, pod: &Pod) -> Option<Intent> {
     })
 }
 
-/// Plans the claim for one entry of a pod; once it is there, answers what the pod's status has to say.
+/// Creates the ResourceClaim for one entry of a pod's `resourceClaims`. Once the claim exists, returns the entry for
+/// the pod's status.
 fn ensure_claim(
     view: &View,
     pod: &Pod,

@@ -1,5 +1,6 @@
-//! Takes back what pods have that run no more, a step at a time: their reservations, with the last one the claim's devices,
-//! then the claim itself if it was made for one pod, and its finalizer.
+//! ResourceClaim release controller (DRA): cleans up after pods that have stopped, one step per reconciliation. It
+//! removes their reservations, deallocates the claim with the last one, deletes the claim if it was generated for one
+//! pod, and removes its finalizer.
 
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::ResourceClaim;
@@ -66,12 +67,13 @@ impl Controller for ResourceClaimReleaseController {
     }
 }
 
-/// Whether a pod will never use the claim again.
+/// Returns true if the pod will never use the claim again.
 fn is_done_with(pod: &Pod, claim: &ResourceClaim) -> bool {
     if is_finished(pod) || node_of(pod).is_none() {
         return is_finished(pod) || is_terminating(pod);
     }
-    // It was made for a node without device plugins, and the pod came to one that has them.
+    // The claim for extended resources was created for a node without device plugins, but the pod was bound to a node
+    // that has them.
     let annotations = claim.metadata.annotations.as_ref();
     annotations.is_some_and(|it| it.contains_key(EXTENDED_ANNOTATION))
         && used_by(pod).all(|it| it != ObjectKey::of(&claim.metadata))
@@ -114,7 +116,7 @@ fn clean_up(view: &View, key: &ObjectKey, claim: &ResourceClaim) -> Option<Inten
     let is_deleted = claim.metadata.deletion_timestamp.is_some();
     let owner = controller_of(&claim.metadata)
         .filter(|it| kinds::POD.is_named_by(&it.api_version, &it.kind));
-    // One whose pod is gone is the garbage collector's.
+    // If the owning pod was deleted, the garbage collector deletes the claim.
     if let Some(Object::Pod(pod)) = owner.and_then(|it| view.by_uid(&it.uid))
         && !is_deleted
         && is_done_with(&pod, claim)
@@ -146,7 +148,7 @@ fn clean_up(view: &View, key: &ObjectKey, claim: &ResourceClaim) -> Option<Inten
             )
         });
     }
-    // The scheduler puts the finalizer on before it gives devices.
+    // Keep the finalizer while a pod may still need the claim, because the scheduler adds it before allocating devices.
     let is_awaited = owner.is_some()
         || view
             .pods_claiming(key)

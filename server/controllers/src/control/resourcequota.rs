@@ -1,5 +1,6 @@
-//! Keeps the use of each ResourceQuota counted. What is new is added by the API, in the transaction that creates it;
-//! here is found out what was there before the quota, and what is over.
+//! ResourceQuota controller: recalculates each quota's usage. The API server charges a new object in the transaction
+//! that creates it. This controller counts objects that predate the quota, and releases the usage of deleted or
+//! finished ones.
 
 use k8s_openapi::api::core::v1::{Pod, ResourceQuota, ResourceQuotaStatus};
 use trireme_model::kinds::{self, Kind};
@@ -40,7 +41,7 @@ impl Controller for ResourceQuotaController {
             .filter(|(_, quota)| counts(quota))
             .map(|(key, _)| key.clone())
             .collect();
-        // Most changes of a pod tell how it is, not what it needs.
+        // Most pod updates change only the status, which does not affect quota usage.
         if let (Some(Object::Pod(before)), Some(Object::Pod(after))) = (before, after)
             && quota_relevant_state(before) == quota_relevant_state(after)
         {
@@ -67,7 +68,7 @@ impl Controller for ResourceQuotaController {
         }
         let used = tally.used();
         let old = quota.status.clone().unwrap_or_default();
-        // One amount can be written in several ways.
+        // Compare parsed quantities, because one value has several spellings.
         if old.hard.unwrap_or_default() == hard && read(old.used.as_ref()) == used {
             return plan;
         }
@@ -88,7 +89,7 @@ impl Controller for ResourceQuotaController {
     }
 }
 
-/// What can change of what a pod is counted with.
+/// Returns the mutable properties of a pod that affect how it is charged to a quota.
 fn quota_relevant_state(pod: &Pod) -> (Option<jiff::Timestamp>, Option<i64>) {
     let spec = pod.spec.as_ref();
     (

@@ -1,5 +1,5 @@
-//! `kube-root-ca.crt`: every namespace has a ConfigMap with the CA that signs the API servers'
-//! certificates, for pods to verify them with.
+//! Root CA publisher: maintains the `kube-root-ca.crt` ConfigMap in every namespace. It contains the CA that signs the
+//! API server certificates, so that pods can verify them.
 
 use serde_json::json;
 use trireme_model::kinds::{self, Kind};

@@ -1,5 +1,6 @@
-//! Secrets of type `kubernetes.io/service-account-token`: each is given a token of the account that it names, and goes
-//! with that account. It keeps its token when the cluster has another authority, whose certificate it is given.
+//! Service account token controller: populates each Secret of type `kubernetes.io/service-account-token` with a token
+//! for the ServiceAccount that it names, and deletes the Secret with that account. After a CA rotation, it updates
+//! `ca.crt` and keeps the token.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +15,8 @@ use crate::key::ObjectKey;
 use crate::view::{Object, SecretSummary, View};
 
 const NAME: &str = "tokens-controller";
-/// The account's, on the Secret. The first is the user's, the second says that the Secret was filled.
+/// Secret annotation that names the ServiceAccount, set by the user. The controller adds `ACCOUNT_UID` when it
+/// populates the Secret.
 const ACCOUNT: &str = "kubernetes.io/service-account.name";
 const ACCOUNT_UID: &str = "kubernetes.io/service-account.uid";
 
@@ -22,7 +24,7 @@ pub(crate) struct TokensController {
     pub ca_pem: String,
 }
 
-/// What a token Secret says about its account: name and uid.
+/// Returns the ServiceAccount name and UID from a token Secret's annotations.
 fn account(secret: &SecretSummary) -> Option<(&str, Option<&str>)> {
     let annotations = secret.metadata.annotations.as_ref()?;
     let text = |key: &str| annotations.get(key).map(String::as_str);

@@ -1,4 +1,4 @@
-//! ServiceAccount: every namespace has one named `default`.
+//! ServiceAccount controller: ensures that every namespace has a ServiceAccount named `default`.
 
 use serde_json::json;
 use trireme_model::kinds::{self, Kind};

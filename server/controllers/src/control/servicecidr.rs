@@ -1,4 +1,5 @@
-//! ServiceCIDR: says whether a range gives addresses, and keeps one that is deleted while a Service has no other for its address.
+//! ServiceCIDR controller: maintains the `Ready` condition, and blocks the deletion of a ServiceCIDR while a Service
+//! has a cluster IP that no other ServiceCIDR covers.
 
 use std::net::IpAddr;
 
@@ -18,7 +19,8 @@ use crate::view::{Object, View};
 const NAME: &str = "service-cidr-controller";
 const FINALIZER: &str = "networking.k8s.io/service-cidr-finalizer";
 const READY: &str = "Ready";
-/// For a Service that got its address just before the deletion to come into view; as long as in Kubernetes.
+/// Deletion grace period, as in Kubernetes. It lets the view catch up with a Service that was allocated an IP just
+/// before the deletion.
 const DELETION_GRACE_PERIOD: SignedDuration = SignedDuration::from_secs(10);
 
 pub(crate) struct ServiceCidrController;
@@ -33,7 +35,7 @@ fn is_terminating(cidr: &ServiceCIDR) -> bool {
     cidr.metadata.deletion_timestamp.is_some()
 }
 
-/// The first Service with an address of this range that is in none that stays.
+/// Returns the first Service with a cluster IP in this ServiceCIDR that only terminating ServiceCIDRs cover.
 fn dependent<'a>(view: &'a View, cidr: &ServiceCIDR) -> Option<&'a ObjectKey> {
     let needs = |address: IpAddr| {
         let mut all = view.objects.service_cidrs.values();

@@ -1,5 +1,5 @@
-//! Conditions of a Service. Several controllers write them: each keeps its own, and leaves the others' as they are and
-//! where they are.
+//! Service status conditions. Several controllers write them, so each updates only its own types and preserves the
+//! content and order of the others.
 
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta, Time};
@@ -7,18 +7,18 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta, Time
 use super::truncate_to_seconds;
 use crate::view::View;
 
-/// What a controller has to say of a Service now.
+/// A condition that a controller wants a Service to have.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct DesiredCondition {
     pub type_: &'static str,
     pub is_true: bool,
-    /// One word in camel case, for programs.
+    /// Machine-readable reason in CamelCase.
     pub reason: &'static str,
     pub message: String,
 }
 
 impl DesiredCondition {
-    /// As a condition of the object with this `metadata`, in the place of the `known` one.
+    /// Converts this to a `Condition` for the object with this `metadata`, replacing the `existing` one.
     pub fn into_condition(
         self,
         view: &View,
@@ -47,7 +47,7 @@ impl DesiredCondition {
     }
 }
 
-/// The Service's conditions when those of the types `own` are what was found.
+/// Returns the Service's conditions, with those of the types in `own` replaced by `findings`.
 pub(super) fn conditions(
     view: &View,
     service: &Service,

@@ -1,4 +1,5 @@
-//! Services that lead nowhere say so: in a condition as long as it lasts, and in an event when it begins.
+//! Service target controller: reports Services whose selector or target port matches no pod. It sets a condition while
+//! the problem lasts, and emits an event when it starts.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,16 +18,16 @@ use crate::pod::is_finished;
 use crate::view::{Object, View, in_namespace};
 
 const NAME: &str = "service-target-controller";
-/// No pod has the labels that the Service selects by.
+/// Condition type: no pod matches the Service's selector.
 const SELECTOR_ERROR: &str = "SelectorError";
-/// Its pods have no port of a name that it leads to.
+/// Condition type: the selected pods have no port with the name in `targetPort`.
 const PORT_ERROR: &str = "TargetPortError";
-/// A new Service gets this long before it is found fault with: many manifests have it before its pods.
+/// Grace period before a new Service is reported, because many manifests create the Service before its pods.
 const GRACE_PERIOD: SignedDuration = SignedDuration::from_secs(10);
 
 pub(crate) struct ServiceTargetController;
 
-/// From what a workload makes its pods.
+/// Returns a workload's pod template.
 fn template(object: &Object) -> Option<&PodTemplateSpec> {
     match object {
         Object::Deployment(it) => Some(&it.spec.as_ref()?.template),
@@ -40,7 +41,8 @@ fn template(object: &Object) -> Option<&PodTemplateSpec> {
     }
 }
 
-/// `None` for one that another workload owns: that one tells what comes, this one what was.
+/// Returns the pod template of a top-level workload. Returns `None` for an owned workload, because its template may be
+/// outdated and its owner's describes future pods.
 fn source(object: &Object) -> Option<Source> {
     let owners = object.metadata().owner_references.iter().flatten();
     if owners.count() > 0 {
@@ -52,7 +54,7 @@ fn source(object: &Object) -> Option<Source> {
     Some(Source::new(name, template.metadata.as_ref(), spec))
 }
 
-/// All workloads of a namespace.
+/// Returns the pod templates of all top-level workloads in a namespace.
 fn sources(view: &View, namespace: &str) -> Vec<Source> {
     fn of<T>(
         all: &BTreeMap<ObjectKey, Arc<T>>,
@@ -80,7 +82,8 @@ fn sources(view: &View, namespace: &str) -> Vec<Source> {
     .concat()
 }
 
-/// Pods tell what is now, and workloads what will be: a Service whose pods are scaled away leads somewhere.
+/// Returns the Service's selector and port errors. Workload templates count as well as existing pods, so a Service
+/// whose workload is scaled to zero is not reported.
 fn target_errors(view: &View, namespace: &str, service: &Service) -> Vec<Problem> {
     let Some(selector) = backend::selector(service) else {
         return Vec::new();
@@ -161,7 +164,7 @@ impl Controller for ServiceTargetController {
             return plan;
         }
         let mut errors = target_errors(view, &key.namespace, service);
-        // One at a time: several ports of one pod are one mistake more often than not.
+        // Report only the first error, because several bad ports usually have the same cause.
         errors.truncate(1);
         let old = service.status.as_ref();
         let old = old.and_then(|status| status.conditions.as_ref());

@@ -1,7 +1,7 @@
-//! StatefulSet: pods that keep name and storage, made and replaced in their order.
+//! StatefulSet controller: manages pods with stable names and storage, and creates and updates them in ordinal order.
 //!
-//! A name is free again when its pod's object is gone, and that goes when its node says that nothing of it runs: so a
-//! pod never lives twice, also when its node is out of reach.
+//! A pod name can be reused only after the Pod object is deleted, which requires its node to confirm that the pod has
+//! stopped. At most one pod per ordinal therefore runs, even when a node is unreachable.
 
 mod identity;
 mod storage;
@@ -116,7 +116,7 @@ impl Controller for StatefulSetController {
             |old| is_live(&old.name),
             &mut plan,
         );
-        // A claim belongs to what it is to go with before that goes.
+        // Update the PVC owner references first, so that they are in place before the owner is deleted.
         state.apply_retention_policy(&mut plan);
         let wave = u32::from(!plan.is_empty());
         if !is_namespace_terminating(view, parent.namespace()) {
@@ -144,19 +144,19 @@ fn update_status(set: &StatefulSet, status: StatefulSetStatus) -> Intent {
     )
 }
 
-/// A StatefulSet and its pods, in the order of their numbers.
+/// A StatefulSet and its pods, sorted by ordinal.
 struct Reconciliation<'a> {
     view: &'a View,
     parent: Parent<'a>,
     spec: &'a StatefulSetSpec,
     history: &'a History,
     pods: Vec<&'a Arc<Pod>>,
-    /// The revision from before the update that is under way; none where there was none.
+    /// `status.currentRevision`: the revision from before the update in progress, if there is one.
     current: Option<String>,
 }
 
 impl<'a> Reconciliation<'a> {
-    /// The numbers that its pods should have.
+    /// Returns the ordinals that the pods should have.
     fn ordinals(&self) -> std::ops::Range<i32> {
         let ordinals = self.spec.ordinals.as_ref();
         let start = ordinals.and_then(|it| it.start).unwrap_or(0);
@@ -174,7 +174,7 @@ impl<'a> Reconciliation<'a> {
         strategy.and_then(|it| it.type_.as_deref()) != Some("OnDelete")
     }
 
-    /// Pods below this number keep the template from before: the partition counts from the first pod, whatever its number.
+    /// Returns the ordinal below which pods keep the old template. The partition is relative to the start ordinal.
     fn partition(&self) -> i32 {
         let strategy = self.spec.update_strategy.as_ref();
         let rolling = strategy.and_then(|it| it.rolling_update.as_ref());
@@ -238,12 +238,12 @@ impl<'a> Reconciliation<'a> {
         new
     }
 
-    /// What comes next: one pod at a time where the order counts, all at once where it does not.
+    /// Plans the next pod operations: one pod at a time with `OrderedReady`, or all at once with `Parallel`.
     fn step(&self, wave: u32, plan: &mut Plan) {
         let in_order = self.spec.pod_management_policy.as_deref() != Some("Parallel");
         for index in self.ordinals() {
             match self.pod_with_ordinal(index) {
-                // Its claims are about to go; it is made with new ones.
+                // The pod's PVCs are being deleted. Wait, and create the pod with new ones.
                 None if storage::has_stale_claim(self.view, &self.parent, self.spec, index) => {}
                 None => self.create(index, wave, plan),
                 Some(pod) if is_finished(pod) && !is_terminating(pod) => {
@@ -266,7 +266,7 @@ impl<'a> Reconciliation<'a> {
                     plan.push(forced(self.parent.delete(reason, pod)).in_wave(wave));
                 }
                 Some(pod) => {
-                    // Somebody may have taken a claim away before the pod had a node.
+                    // A PVC may have been deleted before the pod was scheduled.
                     if phase_of(pod) == "Pending" && !is_terminating(pod) {
                         let claims = self.missing_claims(index);
                         plan.intents
@@ -275,7 +275,7 @@ impl<'a> Reconciliation<'a> {
                     if !in_order || self.is_available(pod, plan) {
                         continue;
                     }
-                    // Its successors wait for it.
+                    // Higher ordinals wait until this pod is available.
                     return;
                 }
             }
@@ -288,7 +288,7 @@ impl<'a> Reconciliation<'a> {
         }
     }
 
-    /// Deletes the pods that are too many, the last one first. Whether there are none.
+    /// Deletes the excess pods, highest ordinal first. Returns true if there are none.
     fn scale_down(&self, in_order: bool, wave: u32, plan: &mut Plan) -> bool {
         let desired = self.ordinals();
         let surplus = |pod: &&Arc<Pod>| {
@@ -299,7 +299,8 @@ impl<'a> Reconciliation<'a> {
         let is_healthy = |pod: &Arc<Pod>| is_ready(pod) && !is_terminating(pod);
         let first_unhealthy = surplus.iter().find(|pod| !is_healthy(pod));
         for pod in surplus.iter().rev() {
-            // One that is unwell may be what the others before it wait for.
+            // Delete an unhealthy pod only if it is the first unhealthy one, because lower ordinals may be waiting for
+            // it.
             let is_first = first_unhealthy.is_some_and(|it| Arc::ptr_eq(it, pod));
             let can_delete = !in_order || is_healthy(pod) || is_first;
             if !is_terminating(pod) && can_delete {
@@ -313,7 +314,7 @@ impl<'a> Reconciliation<'a> {
         surplus.is_empty()
     }
 
-    /// Deletes pods of older templates from the last one down, as many at a time as may be missing.
+    /// Deletes outdated pods from the highest ordinal down, within `maxUnavailable`.
     fn rolling_update(&self, wave: u32, plan: &mut Plan) {
         let strategy = self.spec.update_strategy.as_ref();
         let rolling = strategy.and_then(|it| it.rolling_update.as_ref());
@@ -365,7 +366,8 @@ impl<'a> Reconciliation<'a> {
         plan.push(self.parent.create(reason, &pod).in_wave(wave_of_pod));
     }
 
-    /// Never, as long as the bug is not planted: what nobody hears of may run.
+    /// Returns true only when the `SilentPodReplaced` bug is injected. A pod on an unreachable node may still be
+    /// running, so it must not be force-deleted.
     fn should_force_delete(&self, pod: &Pod) -> bool {
         let node = node_of(pod).and_then(|node| self.view.node(node));
         planted::is_on(Bug::SilentPodReplaced)
@@ -377,7 +379,7 @@ impl<'a> Reconciliation<'a> {
         storage::create_missing_claims(self.view, &self.parent, self.spec, index)
     }
 
-    /// Claims go with the set or with their pod, where that is asked for.
+    /// Sets the owner references of the PVCs according to `persistentVolumeClaimRetentionPolicy`.
     fn apply_retention_policy(&self, plan: &mut Plan) {
         let desired = self.ordinals();
         for pod in &self.pods {
@@ -406,7 +408,7 @@ impl<'a> Reconciliation<'a> {
     }
 }
 
-/// A deletion that waits for no node.
+/// Turns a deletion into a force deletion, which does not wait for the node.
 fn forced(mut deletion: Intent) -> Intent {
     if let Action::Delete { grace_seconds, .. } = &mut deletion.action {
         *grace_seconds = Some(0);

@@ -1,5 +1,5 @@
-//! Taint eviction: pods leave a node whose NoExecute taints they do not tolerate, at once or when
-//! the time they tolerate it for is over.
+//! Taint eviction controller: evicts pods from a node with `NoExecute` taints, immediately if they do not tolerate them
+//! or else after `tolerationSeconds`.
 
 use std::sync::Arc;
 
@@ -64,7 +64,7 @@ impl Controller for TaintEvictionController {
                 .heartbeats
                 .taint_seen(&key.name, taint)
                 .unwrap_or(view.now());
-            // The time written by whoever tainted it lets a new leader go on where the last one was.
+            // Use the taint's `timeAdded` if it is earlier, so that a new leader does not restart the timer.
             let added = taint.time_added.as_ref().map(|at| at.0);
             added.map_or(seen, |added| added.min(seen))
         };
@@ -86,7 +86,7 @@ enum EvictionTime {
     At(Timestamp),
 }
 
-/// When a pod has to leave. Of the tolerations that match, the shortest counts.
+/// Returns when the pod must be evicted. If several tolerations match, the shortest one applies.
 fn eviction_time(
     pod: &Pod,
     taints: &[&Taint],
@@ -97,7 +97,7 @@ fn eviction_time(
         .iter()
         .flat_map(|spec| spec.tolerations.iter().flatten())
         .collect();
-    // One that came after the taint has its whole time, too.
+    // A pod that was scheduled after the taint was added also gets its full toleration time.
     let scheduled = condition(pod, "PodScheduled").and_then(|it| it.last_transition_time.as_ref());
     let scheduled_at = scheduled.or(pod.metadata.creation_timestamp.as_ref());
     let scheduled_at = scheduled_at.map_or(Timestamp::MIN, |at| at.0);
@@ -129,7 +129,7 @@ fn eviction_time(
     earliest.map_or(EvictionTime::Never, EvictionTime::At)
 }
 
-/// Says why the pod goes, then deletes it.
+/// Sets the pod's `DisruptionTarget` condition and then deletes the pod.
 fn evict(view: &View, pod: &Arc<Pod>, node: &str, plan: &mut Plan) {
     let key = ObjectKey::of(&pod.metadata);
     let reason = format!("the pod no longer tolerates the taints of node {node}");

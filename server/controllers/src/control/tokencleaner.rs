@@ -1,4 +1,4 @@
-//! Bootstrap tokens go when they have ended.
+//! Token cleaner controller: deletes expired bootstrap tokens.
 
 use trireme_model::bootstrap::NAMESPACE;
 use trireme_model::kinds::{self, Kind};
@@ -51,7 +51,7 @@ impl Controller for TokenCleaner {
                 namespace: key.namespace.clone(),
                 name: key.name.clone(),
                 uid: token.metadata.uid.clone().unwrap_or_default(),
-                // Somebody may have given it more time.
+                // The expiration may have been extended in the meantime.
                 resource_version: token.metadata.resource_version.clone(),
                 grace_seconds: None,
                 propagation: Propagation::Background,

@@ -1,7 +1,8 @@
-//! Volumes that a driver attaches to nodes: asked for where pods need them, given up where none does any more.
+//! Attach/detach controller: creates a VolumeAttachment for each CSI volume and node where a pod needs it, and deletes
+//! it when no pod does.
 //!
-//! Keys: a volume's name. The driver's own attacher does what a VolumeAttachment says, and the node waits for it.
-//! [`status_name`] tells how a volume is kept from being taken from under a pod.
+//! Keys are PV names. The CSI driver's external attacher acts on the VolumeAttachment, and the node waits for the
+//! result. See [`status_name`] for how a volume in use is protected from being detached.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,17 +23,17 @@ use crate::view::{Object, View};
 
 const NAME: &str = "attachdetach-controller";
 
-/// Somebody has made sure that the node runs nothing any more.
+/// Taint that an operator sets after confirming that a node is shut down.
 const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
-/// How long a node that does not answer keeps volumes that nobody else may have: Kubernetes' number.
+/// How long to wait for an unhealthy node to unmount a volume before force-detaching it, as in Kubernetes.
 const FORCE_DETACH_TIMEOUT: SignedDuration = SignedDuration::from_mins(6);
 
 pub(crate) struct AttachDetachController;
 
-/// The pods that need a volume, by their nodes.
+/// The pods that need a volume, by node name.
 type PodsByNode<'a> = BTreeMap<&'a str, Vec<&'a Arc<Pod>>>;
 
-/// A driver's volume, and how statuses of nodes call it.
+/// A CSI volume, with the name that identifies it in node statuses.
 struct CsiVolume<'a> {
     volume: &'a PersistentVolume,
     name: &'a str,
@@ -102,7 +103,7 @@ impl Controller for AttachDetachController {
             .volume(&key.name)
             .and_then(|volume| Some((volume, csi_source(volume)?)))
         else {
-            // Its driver holds a volume as long as it is attached: this one was taken away by force.
+            // The CSI attacher blocks the deletion of an attached PV, so this one was force-deleted.
             let remaining = view.attachments_of(&key.name);
             let ours = |it: &&Arc<VolumeAttachment>| {
                 let name = it.metadata.name.as_deref();
@@ -138,7 +139,7 @@ impl Controller for AttachDetachController {
     }
 }
 
-/// What of a node decides about its volumes.
+/// Returns the fields of a node that affect attaching and detaching.
 fn attach_relevant_state(node: &Node) -> impl PartialEq + '_ {
     let status = node.status.as_ref();
     (
@@ -149,7 +150,7 @@ fn attach_relevant_state(node: &Node) -> impl PartialEq + '_ {
     )
 }
 
-/// The volumes that are attached to a node, or are to be.
+/// Returns the PVs that have a VolumeAttachment for the node.
 fn attached_to(view: &View, node: &str) -> Vec<ObjectKey> {
     let attachments = view.objects.volume_attachments.values();
     attachments
@@ -176,7 +177,7 @@ fn users<'a>(view: &'a View, disk: &CsiVolume<'_>) -> PodsByNode<'a> {
     users
 }
 
-/// Whether several nodes may have the volume at once.
+/// Returns true if the volume may be attached to several nodes at once.
 fn allows_multi_attach(volume: &PersistentVolume) -> bool {
     let spec = volume.spec.as_ref();
     let modes = spec.and_then(|spec| spec.access_modes.as_ref());
@@ -184,7 +185,7 @@ fn allows_multi_attach(volume: &PersistentVolume) -> bool {
     modes.is_some_and(|modes| modes.iter().any(is_many))
 }
 
-/// Asks for the volume on every node that needs it, as far as it can be there.
+/// Creates a VolumeAttachment for every node that needs the volume, as far as its access modes allow.
 fn attach(view: &View, disk: &CsiVolume<'_>, users: &PodsByNode<'_>, plan: &mut Plan) {
     let mut attached_nodes: Vec<&str> = view
         .attachments_of(disk.name)
@@ -243,7 +244,7 @@ fn attach(view: &View, disk: &CsiVolume<'_>, users: &PodsByNode<'_>, plan: &mut 
     }
 }
 
-/// Says it to each of the pods.
+/// Emits a `FailedAttachVolume` event on each of the pods.
 fn emit_attach_failure(pods: &[&Arc<Pod>], message: &str, cause: &str, plan: &mut Plan) {
     for pod in pods {
         let event = EventRecord::warning(kinds::POD, &pod.metadata, "FailedAttachVolume", message);
@@ -259,7 +260,8 @@ fn is_reported_attached(node: &Node, disk: &CsiVolume<'_>) -> bool {
     attached.is_some_and(|attached| attached.iter().any(|it| it.name == disk.in_status))
 }
 
-/// Puts the volume among those that the node may mount, or takes it out.
+/// Returns a patch that adds the volume to the node's `status.volumesAttached`, which allows the node to mount it, or
+/// removes it.
 fn patch_volumes_attached(node: &Node, disk: &CsiVolume<'_>, listed: bool) -> Action {
     let (metadata, status) = (&node.metadata, node.status.as_ref());
     let attached = status.and_then(|status| status.volumes_attached.as_ref());
@@ -283,7 +285,7 @@ fn patch_volumes_attached(node: &Node, disk: &CsiVolume<'_>, listed: bool) -> Ac
         namespace: String::new(),
         name: metadata.name.clone().unwrap_or_default(),
         subresource: Subresource::Status,
-        // The node may have begun to use the volume.
+        // Use the resource version as a precondition, because the node may have started to use the volume.
         patch: json!({
             "metadata": {"uid": metadata.uid, "resourceVersion": metadata.resource_version},
             "status": {"volumesAttached": list},
@@ -291,7 +293,7 @@ fn patch_volumes_attached(node: &Node, disk: &CsiVolume<'_>, listed: bool) -> Ac
     }
 }
 
-/// What the driver has done is told to the node, what it could not do to the pods.
+/// Reports the attacher's result: success in the node's status, or failure as events on the pods.
 fn report_attach_result(
     view: &View,
     disk: &CsiVolume<'_>,
@@ -331,7 +333,7 @@ fn report_attach_result(
     }
 }
 
-/// Since when a node has not been well, if it is not.
+/// Returns when the node stopped being ready, or `None` if it is ready.
 fn not_ready_since(node: &Node) -> Option<jiff::Timestamp> {
     let conditions = node.status.as_ref()?.conditions.as_ref()?;
     let ready = conditions.iter().find(|it| it.type_ == "Ready")?;
@@ -342,7 +344,7 @@ fn not_ready_since(node: &Node) -> Option<jiff::Timestamp> {
     Some(since.0)
 }
 
-/// Gives a volume up that no pod of a node needs, when the node has let go of it, or will never say so.
+/// Detaches a volume that no pod on the node needs, once the node has unmounted it or is considered lost.
 fn detach(view: &View, disk: &CsiVolume<'_>, attachment: &VolumeAttachment, plan: &mut Plan) {
     let name = &attachment.spec.node_name;
     let Some(node) = view.node(name) else {
@@ -376,7 +378,7 @@ fn detach(view: &View, disk: &CsiVolume<'_>, attachment: &VolumeAttachment, plan
     plan.push(delete_attachment(attachment, cause).in_wave(1));
 }
 
-/// Whether nobody has to wait any longer for a node to let go.
+/// Returns true if volumes may be force-detached from the node without waiting for it to unmount them.
 fn can_force_detach(view: &View, node: &Node, plan: &mut Plan) -> bool {
     let mut taints = node
         .spec

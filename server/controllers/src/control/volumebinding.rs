@@ -1,8 +1,8 @@
-//! Brings claims and volumes together, and volumes into being.
+//! PersistentVolume controller: binds PVCs to PVs and provisions volumes.
 //!
-//! Keys: `<namespace>/<claim>`, or a volume's name. Each look writes the next step of what is missing, and what was
-//! written tells the following look where it is, so that nothing is lost when the leader dies in between. A volume is
-//! reserved for its claim before the claim names it: two claims can want a volume, one gets it.
+//! Keys are `<namespace>/<claim>` or a PV name. Each reconciliation writes the next step, and the stored objects hold
+//! all progress, so a leader failure between steps loses nothing. The PV is reserved for the PVC before the PVC
+//! references it, so only one of two competing PVCs gets it.
 
 mod claim;
 mod provision;
@@ -25,13 +25,13 @@ const NAME: &str = "persistentvolume-binder";
 
 pub(crate) struct PersistentVolumeController;
 
-/// The node that has the volume's directory.
+/// Returns the node that hosts a local-path volume's directory.
 fn host_node(volume: &PersistentVolume) -> Option<&str> {
     let labels = volume.metadata.labels.as_ref()?;
     labels.get(NODE_LABEL).map(String::as_str)
 }
 
-/// Claims without a volume, of those that are meant.
+/// Returns the unbound PVCs that match a predicate.
 fn unbound(view: &View, predicate: impl Fn(&PersistentVolumeClaim) -> bool) -> Vec<ObjectKey> {
     let claims = view.objects.persistent_volume_claims.iter();
     claims
@@ -71,7 +71,8 @@ impl Controller for PersistentVolumeController {
                     keys.extend(claim_of_volume(volume));
                 }
             }
-            // A volume that is free may be what somebody waits for, unless it is the scheduler who chooses.
+            // An available PV may satisfy a pending PVC, unless that PVC uses `WaitForFirstConsumer` and the scheduler
+            // picks its PV.
             if let Some(Object::PersistentVolume(volume)) = after
                 && claim_of_volume(volume).is_none()
             {

@@ -1,7 +1,9 @@
-//! Nothing that is used goes: claims that pods mount, volumes that claims hold, classes of attributes that either has.
+//! Storage protection controller: blocks the deletion of PVCs that pods use, bound PVs, and VolumeAttributesClasses
+//! that either references.
 //!
-//! Keys: `<namespace>/<claim>`, or the name of a volume or a class. The API gives all of them their finalizer when they are
-//! made; here those get it that an older release made, and all lose it once they are to go and nobody uses them.
+//! Keys are `<namespace>/<claim>`, or the name of a PV or class. The API server adds the protection finalizer on
+//! creation. This controller adds it to objects created by older releases, and removes it once an object is terminating
+//! and unused.
 
 use std::sync::Arc;
 
@@ -21,17 +23,19 @@ const NAME: &str = "persistentvolume-protection";
 
 pub(crate) struct VolumeProtectionController;
 
-/// Whether a pod keeps the claim. One without a node does not: it will get none as long as the claim is to go.
+/// Returns true if the pod blocks the PVC's deletion. An unscheduled pod does not, because it cannot be scheduled while
+/// the PVC is terminating.
 fn uses(pod: &Pod, claim: &ObjectKey) -> bool {
     let metadata = &pod.metadata;
-    // The claim of an ephemeral volume goes before its pod where that is deleted in the foreground.
+    // In a foreground deletion, an ephemeral volume's PVC is deleted before its pod, so a stopped pod must not block
+    // it.
     let has_stopped =
         metadata.deletion_timestamp.is_some() && metadata.deletion_grace_period_seconds == Some(0);
     node_of(pod).is_some()
         && claims_of(pod).any(|(key, ephemeral)| key == *claim && !(ephemeral && has_stopped))
 }
 
-/// The classes of attributes that a claim or a volume has.
+/// Returns the VolumeAttributesClasses that a PVC or PV references.
 fn classes(object: &Object) -> Vec<ObjectKey> {
     let names = match object {
         Object::PersistentVolumeClaim(claim) => {

@@ -1,4 +1,5 @@
-//! The nodes as one plan sees them: the view's, with what this plan has placed already.
+//! The scheduler's cluster snapshot: the nodes from the view, plus the placements that the current plan has already
+//! made.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,13 +28,13 @@ pub(super) struct NodeState<'a> {
     pub allocatable: &'a Resources,
     pub usage: NodeUsage,
     pub unschedulable: bool,
-    /// NoSchedule and NoExecute.
+    /// The node's `NoSchedule` and `NoExecute` taints.
     pub taints: Vec<&'a Taint>,
-    /// PreferNoSchedule.
+    /// The node's `PreferNoSchedule` taints.
     pub soft_taints: Vec<&'a Taint>,
 }
 
-/// The values of one topology key: a number for each, and each node's.
+/// The topology domains of one topology key. Each distinct label value has an index, and `of_node` maps nodes to them.
 #[derive(Clone, Default)]
 pub(super) struct Domains {
     pub key: String,
@@ -47,20 +48,21 @@ pub(super) struct Cluster<'a> {
     pub nodes: Vec<NodeState<'a>>,
     pub demands: &'a BTreeMap<ObjectKey, PodDemand>,
     pub schedulers: &'a Schedulers,
-    /// Where the next pod starts to look, so that sampling reaches every node in turn.
+    /// The node at which the next pod's search starts, so that sampling covers all nodes in round-robin order.
     pub next_start: usize,
-    /// Of all pods that are on nodes, once somebody has asked.
+    /// Lowest priority of any bound pod, computed on first use.
     lowest_priority: Option<i32>,
     domains: BTreeMap<String, Arc<Domains>>,
-    /// By the images' names as pods write them; nothing for those that no node holds.
+    /// Cache of the nodes that have each image, keyed by the image name in the pod spec. `None` if no node has it.
     holders: BTreeMap<String, Option<Arc<ImageNodes>>>,
-    /// Volumes that this plan has given to claims.
+    /// PVs that this plan has assigned to PVCs.
     pub assigned_volumes: BTreeSet<String>,
-    /// Claims that this plan has given a node.
+    /// The node that this plan has selected for each PVC to be provisioned.
     pub selected_nodes: BTreeMap<ObjectKey, String>,
-    /// Pods, by uid, that make way for the one that is asked although it matters no more.
+    /// UIDs of pods that the current gang may preempt even at equal priority, because they belong to a younger
+    /// incomplete gang.
     pub yielding_pods: BTreeSet<&'a str>,
-    /// Claims that pods mount which this plan has placed.
+    /// PVCs mounted by pods that this plan has placed.
     pub mounted: BTreeSet<ObjectKey>,
     pub volume_limits: VolumeLimits,
     pub devices: Devices,
@@ -69,7 +71,7 @@ pub(super) struct Cluster<'a> {
     pub existing_affinity: ExistingTermsCache<'a>,
 }
 
-/// What a trial changes beside counts, as it was before.
+/// The state from before a trial placement, apart from resource and pod counts.
 pub(super) struct Checkpoint {
     seed: u64,
     next_start: usize,
@@ -80,7 +82,7 @@ pub(super) struct Checkpoint {
     devices: Devices,
 }
 
-/// The position of a node, by its name: nodes are in order of their names.
+/// Returns the index of the node with this name. `nodes` is sorted by name.
 pub(super) fn position(nodes: &[NodeState<'_>], name: &str) -> Option<usize> {
     nodes.binary_search_by(|state| state.name.cmp(name)).ok()
 }
@@ -96,12 +98,12 @@ impl<'a> Cluster<'a> {
         for ((key, node), (name, allocatable)) in
             view.objects.nodes.iter().zip(&view.usage.allocatable)
         {
-            // Kept by the same changes, so the same nodes in the same order.
+            // The same changes update both maps, so they have the same nodes in the same order.
             debug_assert_eq!(key.name, *name);
             if node.metadata.deletion_timestamp.is_some() {
                 continue;
             }
-            // Both maps are in order of names: one pass over each.
+            // Both maps are sorted by name, so one pass over each is enough.
             while usages.peek().is_some_and(|(name, _)| **name < key.name) {
                 usages.next();
             }
@@ -148,7 +150,7 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    /// The domains of a topology key over all nodes.
+    /// Returns the domains of a topology key across all nodes.
     pub fn domains(&mut self, key: &str) -> Arc<Domains> {
         if let Some(domains) = self.domains.get(key) {
             return domains.clone();
@@ -176,7 +178,7 @@ impl<'a> Cluster<'a> {
         domains
     }
 
-    /// The nodes that hold an image, if there are any.
+    /// Returns the nodes that have an image, or `None` if no node does.
     pub fn holders(&mut self, image: &str) -> Option<Arc<ImageNodes>> {
         if let Some(cached) = self.holders.get(image) {
             return cached.clone();
@@ -186,7 +188,7 @@ impl<'a> Cluster<'a> {
         found
     }
 
-    /// That of the pod on a node that matters least.
+    /// Returns the lowest priority of any bound pod.
     pub fn lowest_priority(&mut self) -> i32 {
         let view = self.view;
         let placed = || view.pods().filter(|pod| node_of(pod).is_some());
@@ -195,7 +197,7 @@ impl<'a> Cluster<'a> {
             .get_or_insert_with(|| placed().map(|pod| priority(pod)).min().unwrap_or(i32::MAX))
     }
 
-    /// Keeps the room that a pod was promised from every later pod of the plan.
+    /// Reserves a pod's resources on a node, so that later pods in the plan cannot use them.
     pub fn reserve(&mut self, pod: &Pod, node: usize) {
         if let Some(demand) = self.demands.get(&ObjectKey::of(&pod.metadata)) {
             self.nodes[node].usage.add(demand);
@@ -203,7 +205,8 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    /// Begins a trial. Its chance depends on a name alone, so that the same is said each time it fails.
+    /// Starts a trial placement. Its seed depends only on `name`, so that a repeatedly failing trial always produces
+    /// the same message.
     pub fn checkpoint(&mut self, name: &str) -> Checkpoint {
         let seed = fnv1a(name.as_bytes());
         let start = seed % self.nodes.len().max(1) as u64;
@@ -221,13 +224,13 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    /// Ends a trial whose placements stay.
+    /// Ends a trial and keeps its placements.
     pub fn keep_trial(&mut self, checkpoint: Checkpoint) {
         self.seed = checkpoint.seed;
         self.next_start = checkpoint.next_start;
     }
 
-    /// Ends a trial as if it had not been. `placed` is what it has committed, in that order.
+    /// Ends a trial and reverts it. `placed` lists the trial's placements in the order they were committed.
     pub fn rollback(&mut self, checkpoint: Checkpoint, placed: &[(&Arc<Pod>, usize)]) {
         for (pod, node) in placed.iter().rev() {
             if let Some(demand) = self.demands.get(&ObjectKey::of(&pod.metadata)) {
@@ -246,7 +249,7 @@ impl<'a> Cluster<'a> {
         self.next_start = checkpoint.next_start;
     }
 
-    /// Counts a placement, for every later pod of the plan.
+    /// Records a placement, so that all later pods in the plan account for it.
     pub fn commit(&mut self, pod: &'a Arc<Pod>, node: usize) {
         self.reserve(pod, node);
         self.mounted.extend(claims_of(pod).map(|(claim, _)| claim));

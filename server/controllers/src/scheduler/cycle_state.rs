@@ -1,4 +1,5 @@
-//! What one pod asks of nodes, prepared once before the nodes are walked.
+//! Per-pod scheduling state, computed once before the nodes are filtered and scored, like the result of
+//! kube-scheduler's PreFilter and PreScore phases.
 
 use std::sync::Arc;
 
@@ -16,19 +17,20 @@ use crate::key::ObjectKey;
 use crate::view::PodDemand;
 
 pub(super) struct CycleState<'a> {
-    /// Who places it.
+    /// The scheduler profile that the pod uses.
     pub scheduler: Arc<Scheduler>,
     pub pod: &'a Arc<Pod>,
     pub spec: &'a PodSpec,
     pub demand: PodDemand,
     pub tolerations: &'a [Toleration],
     pub tolerates_unschedulable: bool,
-    /// It has a node selector or required node affinity.
+    /// True if the pod has a node selector or required node affinity.
     pub selects_nodes: bool,
     pub prefers_nodes: bool,
     pub hard_spread: Vec<HardSpread>,
     pub soft_spread: Vec<SoftSpread>,
-    /// Nodes without one of the topology labels score nothing (constraints of the pod's own).
+    /// True if nodes that lack a topology label score 0. This applies to explicit constraints, not to the system
+    /// defaults.
     pub spread_needs_all_labels: bool,
     pub pod_affinity: PodAffinityState,
     pub volumes: PodVolumes,
@@ -37,7 +39,7 @@ pub(super) struct CycleState<'a> {
 }
 
 impl<'a> CycleState<'a> {
-    /// `None` for a pod without a spec, which the API does not let exist.
+    /// Builds the state for a pod. Returns `None` for a pod without a spec, which the API server does not accept.
     pub fn of(cluster: &mut Cluster<'_>, pod: &'a Arc<Pod>) -> Option<CycleState<'a>> {
         let spec = pod.spec.as_ref()?;
         let demand = match cluster.demands.get(&ObjectKey::of(&pod.metadata)) {
@@ -74,7 +76,7 @@ impl<'a> CycleState<'a> {
         })
     }
 
-    /// Whether nothing matters but the node itself and the room on it.
+    /// Returns true if the pod's placement depends only on each node's own properties and free resources.
     pub fn depends_only_on_resources(&self) -> bool {
         self.hard_spread.is_empty()
             && self.soft_spread.is_empty()
@@ -84,7 +86,7 @@ impl<'a> CycleState<'a> {
             && self.demand.host_ports.is_empty()
     }
 
-    /// Counts another pod out of its node (-1), or in again (1), where it matters who is near.
+    /// Removes another pod from its node's topology spread and affinity counts (`by` = -1), or adds it back (1).
     pub fn adjust(&mut self, cluster: &Cluster<'_>, other: &Pod, node: usize, by: i32) {
         if self.hard_spread.iter().all(|it| it.has_label(node)) {
             for constraint in &mut self.hard_spread {

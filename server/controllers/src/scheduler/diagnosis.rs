@@ -1,28 +1,29 @@
-//! Why a pod fits nowhere, in kube-scheduler's words.
+//! Builds the `FailedScheduling` message for an unschedulable pod, worded as in kube-scheduler.
 
 use std::collections::BTreeMap;
 
 use super::filter::Rejection;
 
-/// Whether others may go for a pod.
+/// Whether a pod is allowed to preempt others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Preemption {
     Possible,
-    /// The pod does not want it.
+    /// The pod has `preemptionPolicy: Never`.
     Never,
-    /// Its scheduler does not do it.
+    /// The pod's scheduler profile disables preemption.
     Disabled,
 }
 
-/// The refusals of all nodes, counted.
+/// The filter rejections of all nodes for one pod, counted by reason.
 #[derive(Clone, Debug)]
 pub(super) struct Diagnosis<'a> {
     nodes: usize,
-    /// One for each reason. Words are made of them only when somebody asks: most pods find a node after some refusals.
+    /// One entry per distinct reason. Messages are formatted only on demand, because most pods find a node after a few
+    /// rejections.
     rejections: Vec<(Rejection<'a>, usize)>,
     resolvable: usize,
     preemption: Preemption,
-    /// It waits for pods that may yet be placed near it.
+    /// True if the pod has required pod affinity, which pods placed later in the plan may satisfy.
     pub has_pod_affinity: bool,
 }
 
@@ -31,7 +32,7 @@ fn histogram(counts: impl Iterator<Item = (String, usize)>) -> String {
         .filter(|(_, n)| *n > 0)
         .map(|(reason, n)| format!("{n} {reason}"))
         .collect();
-    // By the whole text, number first, as kube-scheduler does.
+    // Sort by the whole string, including the leading count, as kube-scheduler does.
     lines.sort();
     lines.join(", ")
 }
@@ -56,13 +57,13 @@ impl<'a> Diagnosis<'a> {
         }
     }
 
-    /// What is wrong with the nodes as they are.
+    /// Returns the summary of why the nodes were rejected, without the preemption result.
     pub fn reasons(&self) -> String {
         let nodes = self.nodes;
         if nodes == 0 {
             return "no nodes available to schedule pods".to_owned();
         }
-        // What keeps the pod from every node is not counted.
+        // A reason that applies to all nodes is reported alone, without a node count.
         let general_reason = self
             .rejections
             .iter()
@@ -83,7 +84,7 @@ impl<'a> Diagnosis<'a> {
         format!("0/{nodes} nodes are available: {reasons}.")
     }
 
-    /// That, and why no pod can make room.
+    /// Returns the full message: why the nodes were rejected, and why preemption does not help.
     pub fn message(&self) -> String {
         let nodes = self.nodes;
         let reasons = self.reasons();

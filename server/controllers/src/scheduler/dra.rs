@@ -1,7 +1,9 @@
-//! A pod's claims for devices: which nodes can satisfy them, and what is written before the pod can go.
+//! The `DynamicResources` scheduler plugin (DRA): finds the nodes that can satisfy a pod's ResourceClaims, and
+//! allocates devices before the pod is bound.
 //!
-//! A claim gets its finalizer, then its devices together with the reservation, and the pod is bound by a later plan that sees
-//! all of it. So nothing has to be remembered between plans, and a pod that fits nowhere after all gives back what it has.
+//! A claim first gets its finalizer, then its allocation together with the reservation. A later plan that observes
+//! these writes binds the pod. No state is therefore kept between plans, and a pod that turns out to be unschedulable
+//! releases its claims.
 
 mod allocation;
 mod binding;
@@ -33,19 +35,19 @@ use crate::view::View;
 
 pub(super) const PLUGIN: &str = "DynamicResources";
 
-/// What the first alternative of a request is worth; each later one a point less.
+/// Score for a request's first `firstAvailable` alternative. Each later alternative scores one point less.
 const FIRST_ALTERNATIVE_SCORE: i64 = 8;
 
-/// The devices as one plan sees them; cheap to copy for a trial.
+/// The device allocation state of one plan. It is cheap to clone for a trial placement.
 #[derive(Clone, Default)]
 pub(super) struct Devices {
-    /// Taken when the first pod asks.
+    /// The available devices, loaded when the first pod needs them.
     inventory: Option<Rc<Inventory>>,
     stock: Rc<Availability>,
-    /// Claims as this plan wants them.
+    /// ResourceClaims as this plan will write them.
     planned: Rc<BTreeMap<ObjectKey, Arc<ResourceClaim>>>,
     selectors: Rc<Selectors>,
-    /// By all searches, see [`SearchBudget`].
+    /// Steps used by all searches in this plan. See [`SearchBudget`].
     spent: Rc<Cell<u64>>,
 }
 
@@ -58,13 +60,13 @@ impl Devices {
     }
 }
 
-/// Why a node will not do.
+/// The reason that a node cannot satisfy a pod's claims.
 #[derive(Clone, Debug)]
 pub(super) struct AllocationFailure {
-    /// What nodes are counted by.
+    /// Short reason, by which nodes are counted in the `FailedScheduling` message.
     pub reason: String,
     pub detail: String,
-    /// It is no matter of this node.
+    /// True if the failure applies to every node.
     pub is_general: bool,
 }
 
@@ -85,28 +87,28 @@ impl AllocationFailure {
     }
 }
 
-/// The claims of a pod, and the requests of those that have no devices yet.
+/// A pod's ResourceClaims, and the requests of those that are not allocated yet.
 #[derive(Default)]
 struct PodRequests {
     claims: Vec<Arc<ResourceClaim>>,
     requests: Vec<Request>,
 }
 
-/// What the claims of one pod ask of its node.
+/// The DRA scheduling state of one pod.
 pub(super) struct Claims {
-    /// The pod's extended resources that classes stand for.
+    /// The pod's extended resources that a DeviceClass can provide.
     classes: extended::Classes,
-    /// By those of them that a node has no device plugin for.
+    /// The pod's claims, keyed by the set of those extended resources for which a node has no device plugin.
     requests: BTreeMap<Vec<String>, Result<PodRequests, AllocationFailure>>,
     inventory: Rc<Inventory>,
     stock: Rc<Availability>,
     budget: SearchBudget,
-    /// The scores of the nodes that were asked: preemption asks again and again.
+    /// Cached result for each evaluated node, because preemption evaluates a node repeatedly.
     results: RefCell<BTreeMap<usize, Result<i64, Rc<AllocationFailure>>>>,
 }
 
 impl Claims {
-    /// `None` for a pod that needs no devices.
+    /// Builds the pod's DRA state. Returns `None` if the pod needs no devices.
     pub fn of(cluster: &mut Cluster<'_>, pod: &Pod) -> Option<Box<Claims>> {
         let view = cluster.view;
         let classes = extended::classes(view, pod);
@@ -156,12 +158,13 @@ impl Claims {
         }))
     }
 
-    /// Whether a claim can stand in for an extended resource that a node does not have.
+    /// Returns true if a ResourceClaim can provide this extended resource on a node that does not advertise it.
     pub fn provides_resource(&self, resource: &str) -> bool {
         self.classes.contains_key(resource)
     }
 
-    /// How early among their alternatives the requests are satisfied on a node, or why they are not.
+    /// Returns the node's score, which is higher the earlier the alternatives that it satisfies, or the reason that it
+    /// cannot satisfy the claims.
     pub fn evaluate(
         &self,
         state: &NodeState<'_>,
@@ -217,7 +220,7 @@ impl Claims {
 }
 
 impl PodRequests {
-    /// `extended` is the claim that the pod needs beside those that it names.
+    /// Collects the pod's claims. `extended` is the implicit claim for its extended resources, if it needs one.
     fn of(
         view: &View,
         devices: &Devices,
@@ -287,7 +290,7 @@ impl PodRequests {
     }
 }
 
-/// Why a pod cannot have a claim, wherever it goes.
+/// Returns the reason that the pod cannot use a claim on any node, if there is one.
 fn unusable_reason(view: &View, claim: &ResourceClaim, pod: &Pod, is_own: bool) -> Option<String> {
     if claim.metadata.deletion_timestamp.is_some() {
         Some("is being deleted".to_owned())
@@ -306,7 +309,7 @@ fn unusable_reason(view: &View, claim: &ResourceClaim, pod: &Pod, is_own: bool) 
     }
 }
 
-/// Whether two pods ask the same of devices, and have none yet.
+/// Returns true if two pods have equivalent device requests and neither has a reservation yet.
 pub(super) fn are_equivalent(view: &View, one: &Pod, other: &Pod) -> bool {
     let open = |pod: &Pod, name: Option<&str>| {
         let claim = view.resource_claim(&key_in_pod_namespace(pod, name?))?;

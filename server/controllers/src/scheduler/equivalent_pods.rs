@@ -1,7 +1,7 @@
-//! Equal pods that come one after the other, as those of a large Job: the nodes are ranked once for all of them.
+//! Fast path for runs of equivalent pods, such as those of a large Job: the nodes are ranked once for all of them.
 //!
-//! Where it does not matter to a pod who is near it, nor to others, placing it changes nothing but the room on one node. So the
-//! best node for the next one is the best of the others, or the same again with its new score.
+//! If no affinity or spread constraint applies, placing a pod changes only the free resources of one node. The best
+//! node for the next pod is then either the runner-up or the same node with its updated score.
 
 use std::collections::BinaryHeap;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use super::round::are_equivalent;
 use super::{filter, score};
 use crate::digest::mix;
 
-/// Ranking all nodes takes as long as placing about ten pods, each of which looks at some.
+/// Run length at which all nodes are ranked. Ranking costs about as much as placing ten pods with sampling.
 const RANKING_THRESHOLD: usize = 16;
 
 #[derive(Default)]
@@ -26,19 +26,19 @@ pub(super) struct EquivalentPods<'a> {
 
 struct Ranking<'a> {
     profile: CycleState<'a>,
-    /// The nodes that fitted.
+    /// The feasible nodes, by score.
     nodes: BinaryHeap<Ranked>,
-    /// The one that was chosen last: its score is another one now.
+    /// The most recently chosen node, whose score must be recomputed.
     chosen: Option<Ranked>,
 }
 
-/// Compared by score, then by chance.
+/// A ranked node, ordered by score and then by a random tie-breaker.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Ranked {
     total: i64,
     tie_breaker: u64,
     node: usize,
-    /// What of the score does not depend on room.
+    /// The part of the score that does not depend on free resources.
     fixed: i64,
 }
 
@@ -51,7 +51,7 @@ fn images(pod: &Pod) -> Vec<Option<&str>> {
 }
 
 impl<'a> EquivalentPods<'a> {
-    /// The node for a pod, where it is one of many equals that were ranked.
+    /// Returns the node for a pod if it continues a run of equivalent pods that has a ranking.
     pub fn place(&mut self, cluster: &mut Cluster<'a>, pod: &'a Arc<Pod>) -> Option<usize> {
         let continues = self
             .last
@@ -68,7 +68,7 @@ impl<'a> EquivalentPods<'a> {
         self.ranking.as_mut()?.next(cluster)
     }
 
-    /// Something else has taken room.
+    /// Ends the run, for example because another placement changed the nodes' usage.
     pub fn reset(&mut self) {
         *self = EquivalentPods::default();
     }
@@ -109,7 +109,7 @@ impl<'a> Ranking<'a> {
         }
         while let Some(best) = self.nodes.pop() {
             let state = &cluster.nodes[best.node];
-            // It may be full by now, and stays so: a plan only ever takes room away.
+            // Drop a node that has filled up. It stays full, because a plan only ever consumes resources.
             if filter::check(&self.profile, state, best.node).is_ok() {
                 self.chosen = Some(best);
                 return Some(best.node);

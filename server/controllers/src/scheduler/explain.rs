@@ -1,4 +1,4 @@
-//! Why a pod is where it is, or why it waits: every node's answer, for `trireme explain pod/NAME`.
+//! Scheduling explanations for `trireme explain pod/NAME`: the filter and score results of every node for one pod.
 
 use std::sync::Arc;
 
@@ -19,24 +19,24 @@ use crate::key::ObjectKey;
 use crate::pod::{is_finished, is_terminating, node_of};
 use crate::view::{Object, View};
 
-/// An explanation does not depend on chance: of equal nodes it names the same each time.
+/// Fixed seed, so that an explanation always breaks ties the same way.
 const SEED: u64 = 0;
 
-/// How all nodes stand to a pod, whether or not it has one already.
+/// The result of evaluating all nodes for a pod, whether or not it is already bound.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Explanation {
-    /// `namespace/name`.
+    /// The pod's `namespace/name`.
     pub pod: String,
-    /// The node it is bound to.
+    /// The node that the pod is bound to.
     pub node: Option<String>,
-    /// The node it goes to next, if it has none.
+    /// The node that the scheduler would choose for a pending pod.
     pub next: Option<String>,
-    /// Why it waits, as its condition says it.
+    /// Why the pod is pending, as in its `PodScheduled` condition.
     pub message: Option<String>,
-    /// What is missing, and who would have to go.
+    /// Suggestions: objects that are missing, and pods that would have to be preempted.
     pub help: Vec<String>,
-    /// The best first, then the refused in order of their names.
+    /// Feasible nodes by descending score, followed by rejected nodes by name.
     pub nodes: Vec<NodeExplanation>,
 }
 
@@ -44,22 +44,22 @@ pub struct Explanation {
 #[serde(rename_all = "camelCase")]
 pub struct NodeExplanation {
     pub node: String,
-    /// All that is wrong with it; nothing if it fits.
+    /// All reasons that the node was rejected. Empty if the node is feasible.
     pub reasons: Vec<Reason>,
-    /// Scores, if the node fits.
+    /// Per-plugin scores, if the node is feasible.
     pub scores: Vec<PluginScore>,
     /// The weighted sum of the scores.
     pub total: i64,
 }
 
-/// What a filter says against a node.
+/// One reason that a filter plugin rejected a node.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Reason {
     pub plugin: &'static str,
-    /// Kubernetes' words.
+    /// The kube-scheduler message.
     pub reason: String,
-    /// The amounts, labels and names behind it; empty where there are none.
+    /// The amounts, labels or names involved. May be empty.
     pub detail: String,
 }
 
@@ -67,14 +67,14 @@ pub struct Reason {
 #[serde(rename_all = "camelCase")]
 pub struct PluginScore {
     pub plugin: &'static str,
-    /// 0 to 100.
+    /// The score, from 0 to 100.
     pub score: i64,
     pub weight: i64,
 }
 
-/// Asks every node of the cluster, without sampling. `None` if there is no such pod. For a pod that has a node, the answer
-/// is for its being placed again, with the room that it has; for one that waits, as its turn comes: those before it have
-/// theirs.
+/// Evaluates every node for a pod, without sampling. Returns `None` if the pod does not exist. A bound pod is evaluated
+/// as if it were rescheduled with its own resources freed. A pending pod is evaluated after the pods ahead of it in the
+/// queue have been placed.
 pub fn explain(view: &View, key: &ObjectKey) -> Option<Explanation> {
     let pod = view.pod(key)?;
     let Some(node) = node_of(pod) else {
@@ -123,7 +123,7 @@ fn explain_pending(view: &View, pod: &Arc<Pod>) -> Option<Explanation> {
     let mut decisions = round.schedule(&own).into_iter();
     let decision = decisions.find(|(other, _)| Arc::ptr_eq(other, pod));
     match decision.map(|(_, decision)| decision) {
-        // A binding of its group was refused: it is tried again in a moment.
+        // A pod of its gang is in binding backoff, so the gang is retried shortly.
         None => {}
         Some(Decision::Scheduled {
             node,
@@ -164,7 +164,7 @@ fn pre_bind_message(item: &QueueItem<'_>, what: &str) -> String {
     format!("{whose} must be assigned their {what} on that node first")
 }
 
-/// Why the scheduler does not look at a pod, whatever the nodes say, and what would help.
+/// Returns the reason that the scheduler skips a pod regardless of the nodes, with suggestions.
 fn skip_reason(view: &View, pod: &Pod) -> Option<(String, Vec<String>)> {
     if is_finished(pod) {
         return Some(("the pod has terminated".to_owned(), Vec::new()));
@@ -216,7 +216,7 @@ fn nodes(cluster: &mut Cluster<'_>, pod: &Arc<Pod>) -> Option<Vec<NodeExplanatio
     }
     let scores = score::scores(cluster, &profile, &feasible);
     let totals = score::totals(&profile.scheduler, &scores, feasible.len());
-    // What does not count is not told.
+    // Omit plugins that do not contribute to the total.
     let weighted = PLUGINS.into_iter().zip(&scores).map(|(plugin, scores)| {
         let weight = profile.scheduler.weight(plugin);
         (plugin, weight, scores)
@@ -246,7 +246,7 @@ fn nodes(cluster: &mut Cluster<'_>, pod: &Arc<Pod>) -> Option<Vec<NodeExplanatio
     Some(nodes)
 }
 
-/// A refusal in Kubernetes' words, with what is behind them.
+/// Converts a rejection to kube-scheduler messages, with details.
 fn reasons_of(
     rejection: &Rejection<'_>,
     profile: &CycleState<'_>,

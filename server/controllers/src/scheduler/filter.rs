@@ -1,4 +1,4 @@
-//! Filters: why a node can not take a pod, in kube-scheduler's order and words.
+//! Filter plugins: decide whether a node is feasible for a pod, with kube-scheduler's order and messages.
 
 use std::borrow::Cow;
 use std::convert::Infallible;
@@ -18,24 +18,25 @@ use super::volume_binding::Conflicts;
 use super::{nodeaffinity, toleration};
 use crate::view::{HostPort, NodeUsage};
 
-/// A filter that refused a node, and why.
+/// The reason that a filter rejected a node.
 #[derive(Clone, Debug)]
 pub(super) enum Rejection<'a> {
-    /// No node will do, for one of the pod's claims.
+    /// A problem with one of the pod's PVCs rules out every node.
     Claim(Arc<str>),
     Unschedulable,
     Taint(&'a Taint),
-    /// The scheduler asks for other nodes, whatever the pod does.
+    /// The node does not match the scheduler profile's `addedAffinity`.
     AddedAffinity,
     NodeAffinity,
     Ports,
     Resources(Vec<Shortage>),
-    /// Another pod mounts a claim that only one may have.
+    /// Another pod already mounts one of the pod's `ReadWriteOncePod` PVCs.
     ClaimInUse,
-    /// It has as many volumes of a storage driver as it can have.
+    /// The node has reached a CSI driver's volume limit.
     TooManyVolumes,
     Volumes(Conflicts),
-    /// With the number of the constraint among the profile's; those below, of the term.
+    /// The node lacks a topology key. This and the next four variants contain the index of the constraint or affinity
+    /// term.
     SpreadLabel(usize),
     Spread(usize),
     PodAffinity(usize),
@@ -63,7 +64,7 @@ impl Rejection<'_> {
         }
     }
 
-    /// Whether another refusal has the same reasons.
+    /// Returns true if another rejection produces the same messages.
     pub fn has_same_reasons(&self, other: &Rejection<'_>) -> bool {
         match (self, other) {
             (Rejection::Claim(one), Rejection::Claim(other)) => one == other,
@@ -80,7 +81,7 @@ impl Rejection<'_> {
         }
     }
 
-    /// Kubernetes' words; a node can lack several resources at once.
+    /// Returns the kube-scheduler messages. There are several if the node lacks more than one resource.
     pub fn reasons(&self) -> Vec<String> {
         let one = |reason: &str| vec![reason.to_owned()];
         match self {
@@ -117,7 +118,7 @@ impl Rejection<'_> {
         }
     }
 
-    /// Whether the node would fit were other pods not there.
+    /// Returns true if preempting other pods could resolve the rejection.
     pub fn is_resolvable(&self) -> bool {
         match self {
             Rejection::Resources(lacking) => !lacking.iter().any(Shortage::exceeds_allocatable),
@@ -140,7 +141,7 @@ impl Rejection<'_> {
     }
 }
 
-/// Asks all filters in kube-scheduler's order, until `heard` has heard enough.
+/// Runs the filters in kube-scheduler's order and passes each rejection to `on_rejection`, until that breaks.
 fn run_filters<'a, B>(
     profile: &CycleState<'_>,
     state: &NodeState<'a>,
@@ -201,7 +202,7 @@ fn run_filters<'a, B>(
     ControlFlow::Continue(())
 }
 
-/// The first filter that refuses the node.
+/// Runs the filters and returns the first rejection.
 pub(super) fn check<'a>(
     profile: &CycleState<'_>,
     state: &NodeState<'a>,
@@ -213,7 +214,7 @@ pub(super) fn check<'a>(
     }
 }
 
-/// All that is wrong with the node.
+/// Runs all filters and returns every rejection.
 pub(super) fn all_rejections<'a>(
     profile: &CycleState<'_>,
     state: &NodeState<'a>,
@@ -227,7 +228,7 @@ pub(super) fn all_rejections<'a>(
     rejections
 }
 
-/// Ports that the pod wants and others have.
+/// Returns the pod's host ports that are already in use on the node.
 pub(super) fn conflicting_ports<'p>(
     profile: &'p CycleState<'_>,
     state: &NodeState<'_>,
@@ -249,7 +250,7 @@ fn is_port_in_use(port: &HostPort, usage: &NodeUsage) -> bool {
         })
 }
 
-/// What every node has, by name: how much the pod wants, the node has, and others use.
+/// Returns the standard resources as (name, pod's request, node's allocatable, already requested).
 fn standard_resources(
     profile: &CycleState<'_>,
     state: &NodeState<'_>,
@@ -274,7 +275,8 @@ fn standard_resources(
     ]
 }
 
-/// Asked of hundreds of nodes for each pod, nearly all of which have room.
+/// Cheap pre-check for a resource shortage. It runs on hundreds of nodes per pod, nearly all of which have enough
+/// capacity.
 fn may_be_short(profile: &CycleState<'_>, state: &NodeState<'_>) -> bool {
     let exceeds =
         |(_, request, has, used): &(&str, i64, i64, i64)| *request > has.saturating_sub(*used);

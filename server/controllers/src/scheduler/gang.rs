@@ -1,9 +1,9 @@
-//! Pods that get nodes together, or wait together: those of a PodGroup that needs several at once.
+//! Gang scheduling: all-or-nothing placement for the pods of a PodGroup with a minimum count.
 //!
-//! A group is tried as a whole, on the cluster as it is and then with less important pods gone, and either attempt counts
-//! only if enough of its pods find a node. So it holds no room while it waits, and no two groups can each keep half of what
-//! the other lacks. One that has lost some of its pods does hold room: among such groups the oldest goes first, and the
-//! others make way for it.
+//! A gang is tried as a whole, first on the cluster as it is and then with preemption. An attempt is kept only if
+//! enough pods are placed. A pending gang therefore holds no resources, and two gangs cannot deadlock by each holding
+//! part of what the other needs. A gang that has lost some of its pods does hold resources. Among such gangs the oldest
+//! has precedence and may preempt the others.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use crate::key::ObjectKey;
 use crate::pod::{is_terminating, node_of, phase_of};
 use crate::view::{PodGroup, Resources, View, group_of};
 
-/// Whose turn it is.
+/// An entry in the scheduling queue: a single pod or a gang.
 pub(super) enum QueueItem<'a> {
     Single(&'a Arc<Pod>),
     Group(Gang<'a>),
@@ -36,7 +36,8 @@ impl QueueItem<'_> {
         }
     }
 
-    /// What would help beside room; nothing where that is all that is missing.
+    /// Returns a suggestion for a gang that is missing its PodGroup or some of its pods. Returns `None` if it lacks
+    /// only capacity.
     pub fn help(&self, view: &View) -> Option<String> {
         match self {
             QueueItem::Single(_) => None,
@@ -45,17 +46,17 @@ impl QueueItem<'_> {
     }
 }
 
-/// The pods of a group that wait for nodes.
+/// The pending pods of one PodGroup.
 pub(super) struct Gang<'a> {
     kind: &'static Kind,
     key: ObjectKey,
-    /// Nothing where nobody has made it.
+    /// The PodGroup, or `None` if it does not exist.
     group: Option<&'a Arc<PodGroup>>,
-    /// In the order of the queue.
+    /// The pending pods, in queue order.
     waiting: Vec<&'a Arc<Pod>>,
 }
 
-/// Puts the pods of a group where the first of them stands.
+/// Groups the queue into items. A gang takes the position of its first pod.
 pub(super) fn queue_items<'a>(view: &'a View, queue: Vec<&'a Arc<Pod>>) -> Vec<QueueItem<'a>> {
     let mut items = Vec::with_capacity(queue.len());
     let mut known: BTreeMap<(&'static Kind, ObjectKey), usize> = BTreeMap::new();
@@ -84,7 +85,8 @@ pub(super) fn queue_items<'a>(view: &'a View, queue: Vec<&'a Arc<Pod>>) -> Vec<Q
     items
 }
 
-/// Whether a pod is one of those that its group has: one that failed is to be replaced, one that ended well had its node.
+/// Returns true if the pod counts towards its group's minimum. A succeeded pod counts, but a failed one must be
+/// replaced.
 fn is_placed(pod: &Pod) -> bool {
     node_of(pod).is_some() && !is_terminating(pod) && phase_of(pod) != "Failed"
 }
@@ -93,20 +95,20 @@ pub(crate) fn placed(view: &View, kind: &'static Kind, key: &ObjectKey) -> usize
     view.pods_in(kind, key).filter(|pod| is_placed(pod)).count()
 }
 
-/// A node that a trial found for a pod.
+/// A tentative placement of one pod in a trial.
 struct Placement<'a> {
     pod: &'a Arc<Pod>,
     node: usize,
-    /// What its claims need first, see [`Decision::Scheduled`].
+    /// The writes that the pod's claims need before binding. See [`Decision::Scheduled`].
     pre_bind: Option<Vec<Intent>>,
-    /// Who has to go for it; nothing where it fits as it is.
+    /// The pods to preempt, or `None` if the pod fits without preemption.
     victims: Option<Vec<&'a Arc<Pod>>>,
 }
 
 struct Trial<'a> {
     placed: Vec<Placement<'a>>,
     unplaced: Vec<&'a Arc<Pod>>,
-    /// Why the first of them is left.
+    /// The reason that the first unplaced pod did not fit.
     failure: String,
 }
 
@@ -121,7 +123,8 @@ impl<'a> Gang<'a> {
         (missing > 0).then(|| format!("{kind} {key} needs {missing} more member pod(s)"))
     }
 
-    /// What the group wants of the cluster as a whole, and it does not have. Its own pods' share is theirs.
+    /// Returns the first resource in the group's `minResources` that the cluster as a whole lacks. Resources used by
+    /// the group's own pods count as available.
     fn shortage(&self, cluster: &Cluster<'a>, group: &PodGroup) -> Option<Shortage> {
         let own = cluster.view.pods_in(self.kind, &self.key);
         let own = own.filter(|pod| is_placed(pod));
@@ -147,7 +150,7 @@ impl<'a> Gang<'a> {
 }
 
 impl<'a> Round<'a> {
-    /// What each pod whose turn it is hears.
+    /// Schedules a queue item and returns the decision for each of its pods.
     pub fn schedule(&mut self, item: &QueueItem<'a>) -> Vec<(&'a Arc<Pod>, Decision<'a>)> {
         match item {
             QueueItem::Single(pod) => vec![(*pod, self.schedule_one(pod))],
@@ -175,7 +178,7 @@ impl<'a> Round<'a> {
         let members = view.pods_in(gang.kind, key);
         let mut members = members.map(|pod| ObjectKey::of(&pod.metadata));
         if members.any(|pod| view.backs_off_until(&pod).is_some()) {
-            // The queue asks for another look when that is over.
+            // Building the queue has already requested a requeue for when the backoff ends.
             return Vec::new();
         }
         let total = placed + gang.waiting.len();
@@ -205,7 +208,7 @@ impl<'a> Round<'a> {
             trial.failure
         );
         self.cluster.yielding_pods = match placed {
-            // It holds no room that others could wait for.
+            // A gang without placed pods holds no resources, so it cannot be part of a deadlock.
             0 => BTreeSet::new(),
             _ => yielding_pods(view, gang, group),
         };
@@ -222,7 +225,7 @@ impl<'a> Round<'a> {
         gang.waiting.iter().any(|pod| priority(pod) > lowest)
     }
 
-    /// The same with others gone; nobody has to go in vain.
+    /// Retries the gang with preemption. No pod is preempted unless the whole attempt succeeds.
     fn attempt_with_preemption(
         &mut self,
         gang: &Gang<'a>,
@@ -242,7 +245,7 @@ impl<'a> Round<'a> {
         None
     }
 
-    /// Places as many of the waiting pods as it can.
+    /// Places as many of the gang's pending pods as possible.
     fn attempt(&mut self, gang: &Gang<'a>, preempts: bool) -> Trial<'a> {
         let mut trial = Trial {
             placed: Vec::new(),
@@ -299,14 +302,14 @@ impl<'a> Round<'a> {
                 failures.remember(pod, String::new(), &diagnosis);
                 trial.unplaced.push(pod);
             }
-            // Who waits for company has more of it now.
+            // Repeat while progress is made, because new placements may satisfy the pod affinity of the remaining pods.
             if !may_retry || trial.placed.len() == before {
                 return trial;
             }
         }
     }
 
-    /// What the pods hear when enough of them have found a node: each of its own, as soon as all can have theirs.
+    /// Returns the decisions for a successful trial. No pod is bound until all of them can be.
     fn trial_decisions(
         &mut self,
         trial: Trial<'a>,
@@ -330,7 +333,7 @@ impl<'a> Round<'a> {
             };
             decisions.push((found.pod, decision));
         }
-        // More than the group needs: they are on their own.
+        // Pods beyond the group's minimum are scheduled individually.
         let left = trial.unplaced.into_iter();
         decisions.extend(left.map(|pod| (pod, self.schedule_one(pod))));
         decisions
@@ -344,7 +347,7 @@ impl<'a> Trial<'a> {
     }
 }
 
-/// By what incomplete groups go one after the other.
+/// Returns the sort key that determines precedence among incomplete gangs, oldest first.
 fn rank<'g>(
     kind: &'static Kind,
     group: &'g PodGroup,
@@ -354,7 +357,8 @@ fn rank<'g>(
     (created.map(|at| at.0), kind, uid)
 }
 
-/// Pods, by uid, of groups that lack some, too, matter no more and come later: they make way.
+/// Returns the UIDs of the pods that must yield to this gang: those of younger incomplete gangs, with equal or lower
+/// priority.
 fn yielding_pods<'a>(view: &'a View, gang: &Gang<'a>, group: &PodGroup) -> BTreeSet<&'a str> {
     let own_rank = rank(gang.kind, group);
     let own = gang.waiting.iter().map(|pod| priority(pod)).max();

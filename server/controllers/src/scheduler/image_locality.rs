@@ -1,4 +1,5 @@
-//! Which nodes have a pod's images already: kube-scheduler's ImageLocality, found once for a plan and image.
+//! The `ImageLocality` score plugin: favors nodes that already have a pod's images. The nodes are looked up once per
+//! plan and image.
 
 use std::sync::Arc;
 
@@ -8,14 +9,15 @@ use super::cluster::{Cluster, NodeState};
 use super::score::{MAX_SCORE, share};
 use crate::view::View;
 
-/// Images that are smaller together do not count.
+/// A combined image size below this scores 0.
 const MIN_BYTES: i64 = 23 << 20;
-/// More than this does not count, for each container.
+/// Size per container at which the score reaches its maximum.
 const MAX_BYTES: i64 = 1000 << 20;
 
 const DEFAULT_REGISTRY: &str = "docker.io";
 
-/// An image's whole name, as nodes list it: `nginx` is `docker.io/library/nginx:latest`. A digest leaves no say to a tag.
+/// Normalizes an image name to the form that nodes report: `nginx` becomes `docker.io/library/nginx:latest`. A digest
+/// replaces any tag.
 pub(crate) fn normalize_name(image: &str) -> String {
     let (registry, path) = match image.split_once('/') {
         Some((first, path)) if first.contains(['.', ':']) || first == "localhost" => (first, path),
@@ -35,19 +37,20 @@ pub(crate) fn normalize_name(image: &str) -> String {
     format!("{registry}/{folder}{name}@{digest}")
 }
 
-/// The nodes that hold an image.
+/// The nodes that have an image.
 pub(super) struct ImageNodes {
-    /// By position of the node.
+    /// Whether each node has the image, by node index.
     on_node: Vec<bool>,
-    /// What it counts for where it is: its size, less if few nodes have it, so that they are not flooded.
+    /// The image's size, scaled by the fraction of nodes that have it, so that those few nodes are not flooded with
+    /// pods.
     scaled_size: i64,
 }
 
 impl ImageNodes {
-    /// `None` where no node holds it.
+    /// Finds the nodes that have the image. Returns `None` if none does.
     pub fn find(view: &View, nodes: &[NodeState<'_>], image: &str) -> Option<ImageNodes> {
         let spread = view.usage.images.get(&normalize_name(image))?;
-        // Both are in order of names.
+        // Both lists are sorted by name.
         let mut names = spread.nodes.iter().peekable();
         let on_node: Vec<bool> = nodes
             .iter()
@@ -66,7 +69,7 @@ impl ImageNodes {
     }
 }
 
-/// A pod's images that some node holds.
+/// Those images of a pod that at least one node has.
 pub(super) struct Images {
     held: Vec<Arc<ImageNodes>>,
     containers: i64,
@@ -87,7 +90,7 @@ impl Images {
         images
     }
 
-    /// Scores of the nodes, 0 to 100.
+    /// Returns the score of each node, from 0 to 100.
     pub fn score(&self, nodes: &[usize]) -> Vec<i64> {
         if self.held.is_empty() {
             return vec![0; nodes.len()];

@@ -1,5 +1,5 @@
-//! Inter-pod affinity and anti-affinity: the company a pod seeks or avoids, and the pods that avoid
-//! it.
+//! The `InterPodAffinity` plugin: evaluates a pod's affinity and anti-affinity terms, and the terms of existing pods
+//! that match it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,11 +16,11 @@ use crate::labels::{Labels, selects};
 use crate::pod::node_of;
 use crate::view::View;
 
-/// Counts of the pods a term picks, by domain of its topology key.
+/// The number of pods that match an affinity term, per topology domain.
 pub(super) struct Term {
     pub domains: Arc<Domains>,
     counts: Vec<i64>,
-    /// Of the pods that it picks; nothing where it is others that pick the newcomer.
+    /// The tally of matching pods. `None` for a term of existing pods that matches the incoming pod.
     tally: Option<TallyId>,
 }
 
@@ -29,7 +29,7 @@ impl Term {
         self.domains.of_node[node].map(|domain| self.counts[domain as usize])
     }
 
-    /// Counts so many more on a node.
+    /// Adds `by` to the count of the node's domain.
     fn adjust(&mut self, node: usize, by: i64) {
         if let Some(domain) = self.domains.of_node[node] {
             self.counts[domain as usize] += by;
@@ -41,15 +41,16 @@ impl Term {
     }
 }
 
-/// What one pod's affinity means for the nodes.
+/// The precomputed inter-pod affinity state of one pod.
 #[derive(Default)]
 pub(super) struct PodAffinityState {
     pub affinity: Vec<Term>,
-    /// Nobody it seeks exists and it is one of them itself: the first may go anywhere.
+    /// True if no pod matches the affinity terms but the pod matches them itself. As the first of its kind, it may go
+    /// anywhere.
     is_first: bool,
     pub anti_affinity: Vec<Term>,
     pub existing_anti_affinity: Vec<Term>,
-    /// Terms with their weights; negative for what is avoided.
+    /// Preferred terms with their weights, which are negative for anti-affinity.
     preferred: Vec<(i64, Term)>,
 }
 
@@ -96,7 +97,7 @@ pub(super) fn scope(view: &View, pod: &Pod, term: &PodAffinityTerm) -> Scope {
     }
 }
 
-/// The scope of the pods that all terms pick: only those count as the company a pod seeks.
+/// Returns the scope of the pods that match all terms. Only those satisfy required affinity.
 fn intersect_scopes(scopes: &[Scope]) -> Option<Scope> {
     let (first, rest) = scopes.split_first()?;
     let mut common = first.clone();
@@ -136,7 +137,7 @@ fn count(cluster: &mut Cluster<'_>, key: &str, scope: Scope) -> (Term, u32) {
     (term, tally.total)
 }
 
-/// Weights on nodes, summed by domain.
+/// Sums per-node weights by topology domain.
 fn sum_by_domain(cluster: &mut Cluster<'_>, key: &str, nodes: &BTreeMap<usize, i64>) -> Term {
     let domains = cluster.domains(key);
     let mut counts = vec![0i64; domains.count];
@@ -229,7 +230,7 @@ impl PodAffinityState {
         state
     }
 
-    /// Counts a pod out of its node, or in again.
+    /// Removes a pod from its node's counts (`by` = -1) or adds it back (1).
     pub fn adjust(&mut self, cluster: &Cluster<'_>, own: &Pod, pod: &Pod, node: usize, by: i64) {
         for term in self.affinity.iter_mut().chain(&mut self.anti_affinity) {
             if term.tally.is_some_and(|it| cluster.tallies.counts(it, pod)) {
@@ -253,14 +254,14 @@ impl PodAffinityState {
         }
     }
 
-    /// Whether it matters to the pod, or to others, who is near it.
+    /// Returns true if any required term applies, whether the pod's own or an existing pod's.
     pub fn has_terms(&self) -> bool {
         !(self.affinity.is_empty()
             && self.anti_affinity.is_empty()
             && self.existing_anti_affinity.is_empty())
     }
 
-    /// Whether it matters neither to the pod nor to others who is near it.
+    /// Returns true if no required or preferred term applies to the pod.
     pub fn is_unconstrained(&self) -> bool {
         !self.has_terms() && self.preferred.is_empty()
     }
@@ -269,7 +270,7 @@ impl PodAffinityState {
         !self.affinity.is_empty()
     }
 
-    /// The terms by which the pod can not go to a node.
+    /// Returns a rejection for each required term that the node violates.
     pub fn rejections(&self, node: usize) -> impl Iterator<Item = Rejection<'static>> {
         let lacks = move |term: &Term| match term.at(node) {
             None => true,
@@ -294,7 +295,7 @@ impl PodAffinityState {
             )
     }
 
-    /// Scores of the nodes, 0 to 100 between the least and the most preferred.
+    /// Returns the score of each node, normalized from 0 for the least preferred to 100 for the most preferred.
     pub fn score(&self, nodes: &[usize]) -> Vec<i64> {
         if self.preferred.is_empty() {
             return vec![0; nodes.len()];
@@ -331,7 +332,7 @@ fn required_anti_affinity_terms(pod: &Pod) -> &[PodAffinityTerm] {
         .unwrap_or_default()
 }
 
-/// The terms by which a pod can not be without others.
+/// Returns the pod's required affinity terms.
 fn required_affinity_terms(pod: &Pod) -> &[PodAffinityTerm] {
     pod.spec
         .as_ref()
@@ -345,7 +346,7 @@ fn required_affinity_terms(pod: &Pod) -> &[PodAffinityTerm] {
         .unwrap_or_default()
 }
 
-/// The terms by which a pod likes others near it, with their weights; negative for dislike.
+/// Returns the pod's preferred terms with their weights, which are negative for anti-affinity.
 fn preferred_terms(pod: &Pod) -> Vec<(i64, &PodAffinityTerm)> {
     let mut terms = Vec::new();
     let Some(affinity) = pod.spec.as_ref().and_then(|spec| spec.affinity.as_ref()) else {
@@ -368,7 +369,7 @@ fn preferred_terms(pod: &Pod) -> Vec<(i64, &PodAffinityTerm)> {
     terms
 }
 
-/// Whether it matters to a pod who is near it.
+/// Returns true if the pod has any pod affinity or anti-affinity term.
 fn has_affinity_terms(pod: &Pod) -> bool {
     let required = [
         required_anti_affinity_terms(pod),
@@ -377,20 +378,20 @@ fn has_affinity_terms(pod: &Pod) -> bool {
     required.iter().any(|terms| !terms.is_empty()) || !preferred_terms(pod).is_empty()
 }
 
-/// Weights on nodes, by topology key.
+/// Weights by topology key and node index.
 type NodeWeights = BTreeMap<String, BTreeMap<usize, i64>>;
 
-/// How the placed pods stand to a newcomer: where they refuse it, and where they like it to be.
+/// The terms of existing pods that match an incoming pod, summed per node.
 #[derive(Clone, Default)]
 pub(super) struct ExistingTerms {
     anti_affinity: NodeWeights,
-    /// Where they need it to be: one for each.
+    /// Matching required affinity terms, each with weight 1.
     affinity: NodeWeights,
     preferred: NodeWeights,
 }
 
 impl ExistingTerms {
-    /// Counts a placed pod in (1), or out again (-1).
+    /// Adds (`by` = 1) or removes (-1) the matching terms of a placed pod.
     fn record(&mut self, view: &View, placed: &Pod, node: usize, incoming: &Pod, by: i64) {
         let required = [
             (
@@ -416,8 +417,8 @@ impl ExistingTerms {
     }
 }
 
-/// The stances of this plan: found once for each namespace and labels of newcomers, then kept up with
-/// the plan's own placements.
+/// Per-plan cache of existing pods' matching terms. It is computed once for each namespace and label set of incoming
+/// pods, and then updated with the plan's own placements.
 #[derive(Default)]
 pub(super) struct ExistingTermsCache<'a> {
     by_incoming_pod: BTreeMap<(Option<String>, Option<Labels>), (Pod, Arc<ExistingTerms>)>,
@@ -460,7 +461,7 @@ impl<'a> ExistingTermsCache<'a> {
         }
     }
 
-    /// Takes the newest placement back, which was this.
+    /// Reverts the most recent placement, which must be this pod.
     pub fn undo(&mut self, view: &View, pod: &Pod, node: usize) {
         if has_affinity_terms(pod) {
             self.placed.pop();

@@ -1,4 +1,4 @@
-//! Node selectors and node affinity.
+//! The `NodeAffinity` plugin: matches `nodeSelector` and node affinity against nodes.
 
 use k8s_openapi::api::core::v1::{
     Node, NodeAffinity, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, PodSpec,
@@ -25,7 +25,7 @@ fn requirement_matches(requirement: &NodeSelectorRequirement, own: Option<&str>)
     }
 }
 
-/// The requirements of a term that a node does not meet, each with what the node has instead.
+/// Returns the requirements of a term that the node does not meet, each with the node's actual value.
 fn unmet<'a>(
     term: &'a NodeSelectorTerm,
     node: &'a Node,
@@ -45,7 +45,7 @@ fn unmet<'a>(
         )
 }
 
-/// A term without requirements picks nothing.
+/// Returns true if the node matches the term. A term without requirements matches nothing.
 pub(crate) fn term_matches(term: &NodeSelectorTerm, node: &Node) -> bool {
     let expressions = term.match_expressions.as_deref().unwrap_or_default();
     let fields = term.match_fields.as_deref().unwrap_or_default();
@@ -69,21 +69,21 @@ pub(super) fn selector_matches(selector: &NodeSelector, node: &Node) -> bool {
     terms.any(|term| term_matches(term, node))
 }
 
-/// Whether the scheduler, which can ask something of all nodes, would use this one.
+/// Returns true if the node matches the scheduler profile's required `addedAffinity`.
 pub(super) fn is_allowed_by(scheduler: &Scheduler, node: &Node) -> bool {
     required(scheduler.added_affinity.as_ref())
         .is_none_or(|selector| selector_matches(selector, node))
 }
 
-/// Whether the pod has a node selector or required node affinity.
+/// Returns true if the pod has a node selector or required node affinity.
 pub(super) fn has_requirements(spec: &PodSpec) -> bool {
     let selector = spec.node_selector.as_ref();
     selector.is_some_and(|it| !it.is_empty()) || required(affinity(spec)).is_some()
 }
 
-/// Whether the pod's nodeSelector and required node affinity allow the node.
+/// Returns true if the node matches the pod's `nodeSelector` and required node affinity.
 pub(crate) fn allows(spec: &PodSpec, node: &Node) -> bool {
-    // Most pods take any node: theirs need not be looked at.
+    // Fast path: most pods have neither.
     if !has_requirements(spec) {
         return true;
     }
@@ -91,7 +91,7 @@ pub(crate) fn allows(spec: &PodSpec, node: &Node) -> bool {
         && required(affinity(spec)).is_none_or(|selector| selector_matches(selector, node))
 }
 
-/// The labels of the pod's nodeSelector that a node does not have.
+/// Returns the entries of the pod's `nodeSelector` that the node does not match.
 fn unmet_labels<'a>(
     spec: &'a PodSpec,
     node: &'a Node,
@@ -101,7 +101,8 @@ fn unmet_labels<'a>(
     wanted.filter(move |(name, value)| labels.and_then(|labels| labels.get(*name)) != Some(*value))
 }
 
-/// What of its labels keeps a node from the pod, for people: of several terms, each would do.
+/// Describes the label requirements that the node fails. If there are several terms, meeting any one of them would be
+/// enough.
 pub(super) fn detail(spec: &PodSpec, node: &Node) -> String {
     let labels = node.metadata.labels.as_ref();
     let has = |own: Option<&str>| own.map_or(String::new(), |own| format!(", has {own}"));
@@ -127,7 +128,7 @@ pub(super) fn detail(spec: &PodSpec, node: &Node) -> String {
     wants.join("; ")
 }
 
-/// Sum of the weights of the preferred terms, the pod's and the scheduler's, that pick the node.
+/// Returns the total weight of the preferred terms that match the node, from both the pod and the scheduler profile.
 pub(super) fn preference(spec: &PodSpec, scheduler: &Scheduler, node: &Node) -> i64 {
     [affinity(spec), scheduler.added_affinity.as_ref()]
         .into_iter()
@@ -142,7 +143,7 @@ pub(super) fn preference(spec: &PodSpec, scheduler: &Scheduler, node: &Node) -> 
         .sum()
 }
 
-/// Whether there is a preferred term.
+/// Returns true if the pod or the scheduler profile has a preferred term.
 pub(super) fn has_preferences(spec: &PodSpec, scheduler: &Scheduler) -> bool {
     let all = [affinity(spec), scheduler.added_affinity.as_ref()];
     all.into_iter().flatten().any(|affinity| {

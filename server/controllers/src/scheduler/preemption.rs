@@ -1,6 +1,6 @@
-//! Room for a pod that fits nowhere: the node whose pods of lower priority are the smallest loss gives them up. The order
-//! of what counts is kube-scheduler's. Room is also what those leave who may not be near the pod, as far as they are on that
-//! node.
+//! The `DefaultPreemption` plugin: for an unschedulable pod, picks the node where evicting lower-priority pods costs
+//! least, by kube-scheduler's criteria. Pods that conflict through anti-affinity can also be victims, if they are on
+//! that node.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,20 +21,21 @@ use crate::key::ObjectKey;
 use crate::pod::{is_finished, is_terminating};
 use crate::view::in_namespace;
 
-/// Nodes that could give way, of which the best is taken: kube-scheduler looks at as many in a cluster of a thousand.
+/// Maximum number of candidate nodes to compare. kube-scheduler examines as many in a cluster of 1,000 nodes.
 const MAX_CANDIDATES: usize = 100;
 
-/// Pods that this plan has told to go already, by uid.
+/// UIDs of the pods that this plan has already preempted.
 pub(super) type PreemptedPods<'a> = BTreeSet<&'a str>;
 
-/// Where there will be room.
+/// A node on which preemption makes the pod fit.
 pub(super) struct Candidate<'a> {
     pub node: usize,
-    /// Who has to be told to go; nobody where all that is missing is on its way out.
+    /// The pods to evict. Empty if pods that are already terminating will free enough.
     pub victims: Vec<&'a Arc<Pod>>,
 }
 
-/// What a node loses, the most important first.
+/// The cost of preempting on a node, compared in order: PDB violations, highest victim priority, sum of priorities,
+/// number of victims, start time, and whether the node is not the nominated one.
 type PreemptionCost = (
     usize,
     Option<i32>,
@@ -53,7 +54,7 @@ fn started(pod: &Pod) -> Option<Timestamp> {
     status.start_time.as_ref().map(|at| at.0)
 }
 
-/// Whether others may go for a pod at all.
+/// Returns whether the pod is allowed to preempt others.
 pub(super) fn policy(cluster: &Cluster<'_>, pod: &Pod) -> Preemption {
     let spec = pod.spec.as_ref();
     let declined = spec.and_then(|it| it.preemption_policy.as_deref()) == Some("Never");
@@ -64,7 +65,7 @@ pub(super) fn policy(cluster: &Cluster<'_>, pod: &Pod) -> Preemption {
     }
 }
 
-/// The room that others can make for a pod, if it may ask for any.
+/// Returns the best preemption candidate, or `None` if there is none or the pod may not preempt.
 pub(super) fn find<'a>(
     cluster: &mut Cluster<'a>,
     pod: &Arc<Pod>,
@@ -86,7 +87,7 @@ pub(super) fn find<'a>(
         else {
             continue;
         };
-        // Of equals, the one that was promised before.
+        // On a tie, prefer the node that is already nominated.
         cost.5 = nominated != Some(cluster.nodes[node].name);
         if best.as_ref().is_none_or(|(least, _)| cost < *least) {
             best = Some((cost, Candidate { node, victims }));
@@ -99,7 +100,8 @@ pub(super) fn find<'a>(
     best.map(|(_, candidate)| candidate)
 }
 
-/// The fewest pods of a node without which the pod of `profile` fits there. The profile is in the end as it was.
+/// Returns a minimal set of pods to evict from a node so that the incoming pod fits, and their cost. Leaves `profile`
+/// unchanged on return.
 fn select_victims<'a>(
     cluster: &Cluster<'a>,
     profile: &mut CycleState<'_>,
@@ -130,7 +132,7 @@ fn select_victims<'a>(
         }
         return None;
     }
-    // Who matters most is let back first, those whose budget would be broken before all others.
+    // Reprieve pods in order of importance, starting with those whose eviction would violate a PDB.
     lower.sort_by_key(|pod| (Reverse(priority(pod)), started(pod), uid(pod)));
     let violating = pdb_violations(cluster, &lower);
     let is_leaving = |pod: &Pod| is_terminating(pod) || preempted.contains(uid(pod));
@@ -159,7 +161,7 @@ fn select_victims<'a>(
             .filter(|pod| violating.contains(uid(pod)))
             .count(),
         highest,
-        // From zero, so that each further victim counts whatever its priority.
+        // Offset priorities to be non-negative, so that a victim with a negative priority does not lower the sum.
         victims
             .iter()
             .map(|pod| i64::from(priority(pod)) - i64::from(i32::MIN))
@@ -171,7 +173,7 @@ fn select_victims<'a>(
     Some((cost, victims))
 }
 
-/// Those of the pods that their budgets do not let go, were all to go in this order.
+/// Returns the UIDs of the pods whose eviction would violate a PDB if all were evicted in this order.
 fn pdb_violations<'a>(cluster: &Cluster<'a>, pods: &[&'a Arc<Pod>]) -> BTreeSet<&'a str> {
     let mut left: BTreeMap<&ObjectKey, i32> = BTreeMap::new();
     let mut broken = BTreeSet::new();
@@ -191,7 +193,7 @@ fn pdb_violations<'a>(cluster: &Cluster<'a>, pods: &[&'a Arc<Pod>]) -> BTreeSet<
     broken
 }
 
-/// Tells a pod to go, once its status says that this is no fault of its own.
+/// Returns the intents that set a victim's `DisruptionTarget` condition and then delete it.
 pub(super) fn evict(victim: &Pod, preemptor: &Pod, node: &str, now: Timestamp) -> Vec<Intent> {
     let key = ObjectKey::of(&victim.metadata);
     let event = EventRecord::normal(

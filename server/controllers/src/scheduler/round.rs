@@ -1,4 +1,4 @@
-//! The pods of one plan, asked one after the other: where each goes counts for all that follow.
+//! One scheduling pass: schedules the pods of a plan in order, so that each placement affects all later ones.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -16,21 +16,22 @@ use crate::key::ObjectKey;
 use crate::storage::claims_of;
 use crate::view::{View, controller_of};
 
-/// What the scheduler says to a pod whose turn it is.
+/// The scheduler's decision for one pod.
 pub(super) enum Decision<'a> {
     Scheduled {
         node: &'a str,
-        /// What has to be written first, so that its claims get their volumes and devices there; `None` where they have them.
+        /// The writes that assign the pod's volumes and devices before it can be bound, or `None` if its claims are
+        /// ready.
         pre_bind: Option<Vec<Intent>>,
     },
-    /// It fits nowhere yet, and goes to this node when others have gone.
+    /// The pod does not fit yet, and is nominated for this node until the victims have terminated.
     Nominated {
         node: &'a str,
-        /// Who has to be told to go.
+        /// The pods to preempt.
         victims: Vec<&'a Arc<Pod>>,
         message: String,
     },
-    /// No node takes it, and why.
+    /// The pod fits on no node. Contains the `FailedScheduling` message.
     Unschedulable(String),
 }
 
@@ -51,7 +52,7 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Keeps volumes and devices on a node for a pod; answers what [`Decision::Scheduled`] has as `wanted`.
+    /// Reserves volumes and devices on a node for a pod. Returns the `pre_bind` writes for [`Decision::Scheduled`].
     pub fn reserve_claims(&mut self, pod: &Pod, node: usize) -> Option<Vec<Intent>> {
         let mut wanted = volume_binding::pre_bind(&mut self.cluster, pod, node);
         if let Some(more) = dra::allocate(&mut self.cluster, pod, node) {
@@ -60,7 +61,7 @@ impl<'a> Round<'a> {
         wanted
     }
 
-    /// For a pod that others make room for: nothing is written until they have gone.
+    /// Reserves devices for a nominated pod within this plan. Nothing is written until its victims have terminated.
     pub fn reserve_devices(&mut self, pod: &Pod, node: usize) {
         dra::allocate(&mut self.cluster, pod, node);
     }
@@ -106,24 +107,24 @@ impl<'a> Round<'a> {
     }
 }
 
-/// Unlike pods of one controller whose failures are remembered: all that a rollout has, and few enough to compare with
-/// each pod that comes.
+/// Number of distinct failed pods cached per controller: enough for all templates of a rollout, and few enough to
+/// compare with every incoming pod.
 const MAX_CACHED_FAILURES: usize = 8;
 
-/// Pods that found no node in this plan, by controller: their equals need not try again, because a
-/// plan only ever takes room away.
+/// Cache of the pods that were unschedulable in this plan, by controller. Equivalent pods need not be tried, because a
+/// plan only ever consumes resources.
 #[derive(Default)]
 pub(super) struct FailureCache<'a> {
     by_controller: BTreeMap<&'a str, VecDeque<(&'a Arc<Pod>, String)>>,
 }
 
-/// Pods without one are together.
+/// Returns the UID of the pod's controller. Pods without one share the empty string.
 fn controller_uid(pod: &Pod) -> &str {
     controller_of(&pod.metadata).map_or("", |owner| owner.uid.as_str())
 }
 
-/// Whether two pods of one controller ask the same of nodes. Their specifications are hardly ever equal: each has a volume
-/// with a name of its own.
+/// Returns true if two pods of one controller have the same scheduling requirements. Whole specs cannot be compared,
+/// because each pod has a volume with a generated name.
 pub(super) fn are_equivalent(cluster: &Cluster<'_>, one: &Pod, other: &Pod) -> bool {
     let demand = |pod: &Pod| cluster.demands.get(&ObjectKey::of(&pod.metadata));
     let alike = |one: &PodSpec, other: &PodSpec| {
@@ -157,7 +158,7 @@ impl<'a> FailureCache<'a> {
     }
 
     pub fn remember(&mut self, pod: &'a Arc<Pod>, message: String, diagnosis: &Diagnosis<'_>) {
-        // Who waits for company may find it later in the same plan.
+        // Do not cache a pod with required pod affinity, because a later placement in this plan may satisfy it.
         if diagnosis.has_pod_affinity {
             return;
         }

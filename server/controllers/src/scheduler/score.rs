@@ -1,5 +1,5 @@
-//! Scores of the nodes that passed every filter: kube-scheduler's plugins, each 0 to 100, with the
-//! weights that the pod's scheduler gives them.
+//! Score plugins: rank the feasible nodes as kube-scheduler does. Each plugin scores from 0 to 100, weighted by the
+//! pod's scheduler profile.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use super::cycle_state::CycleState;
 use super::{dra, nodeaffinity, spread, toleration};
 use crate::view::{PodDemand, Resources};
 
-/// In the order of [`scores`].
+/// The plugin names, in the order in which [`scores`] returns their results.
 pub(super) const PLUGINS: [&str; 8] = [
     "TaintToleration",
     "NodeAffinity",
@@ -25,16 +25,17 @@ pub(super) const PLUGINS: [&str; 8] = [
 
 pub(super) const MAX_SCORE: i64 = 100;
 
-/// What the room on each node is worth to the pod that asked last. The next mostly asks the same, and one node has changed.
+/// Cache of each node's resource scores for the most recent pod. The next pod usually has the same requests, and only
+/// one node has changed.
 #[derive(Default)]
 pub(super) struct ResourceScoreCache {
     cached_for: Option<(Arc<Scheduler>, PodDemand)>,
-    /// By position of the node: [`allocated`] and [`balanced_allocation`].
+    /// The results of [`resources_fit`] and [`balanced_allocation`], by node index.
     scores: Vec<Option<(i64, i64)>>,
 }
 
 impl ResourceScoreCache {
-    /// The node has more or less room now.
+    /// Invalidates a node's scores after its usage changed.
     pub fn invalidate(&mut self, node: usize) {
         if let Some(scores) = self.scores.get_mut(node) {
             *scores = None;
@@ -68,7 +69,8 @@ impl ResourceScoreCache {
     }
 }
 
-/// Scores per plugin, then per node of `nodes`; none by claims for a pod that has none.
+/// Returns the scores per plugin, and within that per node of `nodes`. The DRA scores are empty for a pod without
+/// claims.
 pub(super) fn scores(
     cluster: &Cluster<'_>,
     profile: &CycleState<'_>,
@@ -111,14 +113,14 @@ pub(super) fn scores(
     ]
 }
 
-/// What of the weighted sum changes with the room on a node.
+/// Returns the part of the weighted sum that depends on a node's free resources.
 pub(super) fn resource_score(profile: &CycleState<'_>, state: &NodeState<'_>) -> i64 {
     let weight = |plugin| profile.scheduler.weight(plugin);
     weight("NodeResourcesFit") * resources_fit(profile, state)
         + weight("NodeResourcesBalancedAllocation") * balanced_allocation(profile, state)
 }
 
-/// The weighted sum per node.
+/// Returns the weighted sum of the scores for each node.
 pub(super) fn totals(
     scheduler: &Scheduler,
     scores: &[Vec<i64>; PLUGINS.len()],
@@ -134,7 +136,7 @@ pub(super) fn totals(
     totals
 }
 
-/// Scales so that the highest count gets 100.
+/// Normalizes counts so that the highest scores 100.
 fn normalize(counts: Vec<i64>) -> Vec<i64> {
     let most = counts.iter().copied().max().unwrap_or(0);
     if most == 0 {
@@ -146,7 +148,7 @@ fn normalize(counts: Vec<i64>) -> Vec<i64> {
         .collect()
 }
 
-/// Scales so that a count of zero gets 100.
+/// Normalizes counts in reverse, so that a count of zero scores 100.
 fn normalize_reverse(counts: Vec<i64>) -> Vec<i64> {
     let most = counts.iter().copied().max().unwrap_or(0);
     let scaled = |count: i64| {
@@ -166,8 +168,8 @@ fn intolerable(profile: &CycleState<'_>, taints: &[&Taint]) -> i64 {
     i64::try_from(bad.count()).unwrap_or(i64::MAX)
 }
 
-/// What is asked for of a resource when the pod is there, and what the node has. Nothing where that does not count: the node
-/// has none, or the pod wants none of what is no part of every node.
+/// Returns the node's requested amount of a resource including the pod, and its allocatable amount. Returns `None` if
+/// the node has none of it, or if it is an extended resource that the pod does not request.
 fn amounts(
     profile: &CycleState<'_>,
     state: &NodeState<'_>,
@@ -191,7 +193,7 @@ fn amounts(
     (has > 0).then(|| (used.saturating_add(request), has))
 }
 
-/// As [`amounts`], where a container that asks for no cpu or memory counts as if it did.
+/// Like [`amounts`], but uses default requests for containers that request no CPU or memory.
 fn scored_amounts(
     profile: &CycleState<'_>,
     state: &NodeState<'_>,
@@ -214,7 +216,7 @@ fn scored_amounts(
     (has > 0).then(|| (used.saturating_add(request), has))
 }
 
-/// How much is used, or left, as the scheduler likes it; on average over its resources.
+/// Returns the `NodeResourcesFit` score: the weighted average over the resources, by the profile's scoring strategy.
 fn resources_fit(profile: &CycleState<'_>, state: &NodeState<'_>) -> i64 {
     let fit = &profile.scheduler.fit;
     let (mut sum, mut weights) = (0, 0);
@@ -228,7 +230,7 @@ fn resources_fit(profile: &CycleState<'_>, state: &NodeState<'_>) -> i64 {
             Strategy::MostAllocated => share(used.min(has), has, MAX_SCORE),
             Strategy::RequestedToCapacityRatio(shape) => {
                 match interpolate(shape, share(used.min(has), has, 100)) {
-                    // What is worth nothing does not count.
+                    // A resource that scores 0 is left out of the average.
                     0 => continue,
                     score => score,
                 }
@@ -244,7 +246,8 @@ fn resources_fit(profile: &CycleState<'_>, state: &NodeState<'_>) -> i64 {
     }
 }
 
-/// That of a line through points that are further and further to the right; it is level before the first and after the last.
+/// Evaluates a piecewise linear function through `points`, which are sorted by x. It is constant before the first point
+/// and after the last.
 fn interpolate(points: &[(i64, i64)], at: i64) -> i64 {
     let right = points.partition_point(|(x, _)| *x < at);
     match (
@@ -258,7 +261,7 @@ fn interpolate(points: &[(i64, i64)], at: i64) -> i64 {
     }
 }
 
-/// `part / whole` in units of `unit`, without overflow.
+/// Returns `part / whole` scaled by `unit`, without overflow.
 pub(super) fn share(part: i64, whole: i64, unit: i64) -> i64 {
     if let Some(scaled) = part.checked_mul(unit) {
         return scaled / whole;
@@ -267,7 +270,8 @@ pub(super) fn share(part: i64, whole: i64, unit: i64) -> i64 {
     i64::try_from(share).unwrap_or(unit)
 }
 
-/// How equally resources are used: 100 less the standard deviation of their shares.
+/// Returns the `NodeResourcesBalancedAllocation` score: 100 minus the standard deviation of the resources' utilization
+/// in percent.
 fn balanced_allocation(profile: &CycleState<'_>, state: &NodeState<'_>) -> i64 {
     const UNIT: i64 = 1_000_000;
     let resources = profile.scheduler.balanced.iter();

@@ -1,4 +1,4 @@
-//! One pod: walk the nodes, keep those that fit, choose the best.
+//! Node selection for one pod: filters the nodes, scores the feasible ones and picks the best.
 
 use std::sync::Arc;
 
@@ -10,11 +10,11 @@ use super::diagnosis::Diagnosis;
 use super::{filter, preemption, score};
 use crate::digest::{fnv1a, mix};
 
-/// Clusters up to this size are searched whole, as in kube-scheduler.
+/// Clusters up to this size are searched completely, as in kube-scheduler.
 const MIN_NODES_TO_FIND: usize = 100;
 
-/// How many fitting nodes are enough: kube-scheduler's adaptive share of the cluster, from half of a
-/// small one down to a twentieth.
+/// Returns how many feasible nodes to find before stopping. This is kube-scheduler's adaptive
+/// `percentageOfNodesToScore`, from 50% in small clusters down to 5%.
 fn nodes_to_find(nodes: usize) -> usize {
     if nodes <= MIN_NODES_TO_FIND {
         return nodes;
@@ -23,7 +23,7 @@ fn nodes_to_find(nodes: usize) -> usize {
     (nodes * percent / 100).max(MIN_NODES_TO_FIND)
 }
 
-/// The position of the node for the pod, or why there is none.
+/// Returns the index of the best node for the pod, or a diagnosis if no node is feasible.
 pub(super) fn select_node<'a>(
     cluster: &mut Cluster<'a>,
     pod: &Arc<Pod>,
@@ -34,7 +34,7 @@ pub(super) fn select_node<'a>(
         return Err(diagnosis);
     };
     diagnosis.has_pod_affinity = profile.pod_affinity.has_required_affinity();
-    // Where others made room for it.
+    // Try the nominated node first, because preemption freed resources there for this pod.
     let nominated = pod
         .status
         .as_ref()
@@ -74,7 +74,7 @@ fn best(cluster: &Cluster<'_>, profile: &CycleState<'_>, feasible: &[usize]) -> 
     let uid = profile.pod.metadata.uid.as_deref().unwrap_or_default();
     let random = cluster.seed ^ fnv1a(uid.as_bytes());
     let ranked = feasible.iter().zip(&totals);
-    // Of equals, the one the seed puts first for this pod.
+    // Break ties pseudo-randomly, from the seed and the pod's UID.
     let best = ranked.max_by_key(|(node, total)| (**total, mix(random ^ **node as u64)));
     best.map_or(feasible[0], |(node, _)| *node)
 }

@@ -1,4 +1,4 @@
-//! A resource of which a node has less left than a pod wants, and its amounts as people read them.
+//! Resource shortages: a resource of which a node has less free than a pod requests, with human-readable amounts.
 
 use std::borrow::Cow;
 
@@ -7,13 +7,13 @@ pub(super) const PODS: &str = "pods";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Shortage {
     pub resource: Cow<'static, str>,
-    /// This and the others: thousandths of cpu, bytes, or pieces.
+    /// The requested amount. Like `free` and `allocatable`, it is in millicores, bytes or a plain count.
     pub requested: i64,
     pub free: i64,
     pub allocatable: i64,
 }
 
-/// What is lacking, if anything is: what a pod does not ask for can not.
+/// Returns the shortage if the request exceeds the free amount. A request of zero always fits.
 pub(super) fn of(
     wants: i64,
     has: i64,
@@ -30,7 +30,7 @@ pub(super) fn of(
 }
 
 impl Shortage {
-    /// Kubernetes' words.
+    /// Returns the kube-scheduler message.
     pub fn reason(&self) -> String {
         match &*self.resource {
             PODS => "Too many pods".to_owned(),
@@ -38,12 +38,13 @@ impl Shortage {
         }
     }
 
-    /// More than the node has even when it is empty.
+    /// Returns true if the request exceeds the node's allocatable amount, so that preemption cannot help.
     pub fn exceeds_allocatable(&self) -> bool {
         self.resource != PODS && self.requested > self.allocatable
     }
 
-    /// `wants 3, free 1.2 of 4`. What is wanted is rounded up and what there is down, so that the first always looks like more.
+    /// Formats the amounts, as in `wants 3, free 1.2 of 4`. The request is rounded up and the others down, so that it
+    /// always appears larger.
     pub fn amounts(&self) -> String {
         let wants = self.format_amount(self.requested, true);
         let free = self.format_amount(self.free.max(0), false);
@@ -73,7 +74,7 @@ impl Shortage {
     }
 }
 
-/// `amount / unit` with up to three decimals.
+/// Formats `amount / unit` with up to three decimal places.
 fn decimal(amount: i64, unit: i64, up: bool) -> String {
     let (scaled, unit) = (i128::from(amount) * 1000, i128::from(unit));
     let thousandths = if up {

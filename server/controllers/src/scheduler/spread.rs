@@ -1,4 +1,5 @@
-//! Pod topology spread: hard constraints as a filter, soft ones and the system's default as a score.
+//! The `PodTopologySpread` plugin: `DoNotSchedule` constraints filter nodes, and `ScheduleAnyway` constraints and the
+//! system defaults score them.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -19,29 +20,29 @@ use crate::view::{controller_of, in_namespace};
 const HOSTNAME: &str = "kubernetes.io/hostname";
 const ZONE: &str = "topology.kubernetes.io/zone";
 
-/// Spreading for pods that ask for none: kube-scheduler's system default.
+/// kube-scheduler's system default constraints, for pods that specify none.
 const DEFAULT_CONSTRAINTS: [(&str, i32); 2] = [(HOSTNAME, 3), (ZONE, 5)];
 
-/// A DoNotSchedule constraint with its counts.
+/// A `DoNotSchedule` constraint with its pod counts.
 pub(super) struct HardSpread {
     domains: Arc<Domains>,
-    /// Matching pods by domain, over the nodes that count.
+    /// Number of matching pods per domain, on eligible nodes.
     counts: Vec<u32>,
-    /// The domains that have a node which counts.
+    /// Whether each domain has an eligible node.
     counted: Vec<bool>,
-    /// Whether there are as many of them as the constraint asks for; else the fewest are none.
+    /// True if there are at least `minDomains` eligible domains. Otherwise the global minimum is 0.
     has_enough: bool,
     fewest: u32,
     max_skew: u32,
     tally: TallyId,
     constraint: TopologySpreadConstraint,
-    /// 1 if the pod itself is one of those it counts.
+    /// 1 if the incoming pod matches the constraint's selector, otherwise 0.
     own: u32,
 }
 
-/// What is wrong with a node for a constraint.
+/// The way in which a node violates a constraint.
 pub(super) enum Violation {
-    /// It lacks the label of the topology key.
+    /// The node lacks the topology key label.
     Label,
     Skew,
 }
@@ -55,7 +56,7 @@ impl HardSpread {
         (there.saturating_sub(self.fewest) > self.max_skew).then_some(Violation::Skew)
     }
 
-    /// Counts a pod out of its node, or in again.
+    /// Removes a pod from its node's count (`by` = -1) or adds it back (1).
     pub fn adjust(
         &mut self,
         cluster: &Cluster<'_>,
@@ -80,7 +81,7 @@ impl HardSpread {
         self.domains.of_node[node].is_some()
     }
 
-    /// The counts behind a misfit, for people.
+    /// Describes the counts that make the node violate the constraint.
     pub fn detail(&self, node: usize) -> String {
         let key = &self.domains.key;
         let Some(domain) = self.domains.of_node[node] else {
@@ -94,7 +95,7 @@ impl HardSpread {
     }
 }
 
-/// The pods in the domain that has the fewest.
+/// Returns the global minimum: the lowest pod count of any eligible domain.
 fn fewest(counts: &[u32], counted: &[bool], has_enough: bool) -> u32 {
     let counts = counts.iter().zip(counted);
     let counts = counts.filter(|(_, counted)| **counted);
@@ -103,7 +104,7 @@ fn fewest(counts: &[u32], counted: &[bool], has_enough: bool) -> u32 {
 }
 
 fn scope(pod: &Pod, constraint: &TopologySpreadConstraint) -> Scope {
-    // Without a selector a constraint counts nothing.
+    // A constraint without a selector matches no pods.
     let mut selector = constraint
         .label_selector
         .clone()
@@ -125,7 +126,7 @@ fn scope(pod: &Pod, constraint: &TopologySpreadConstraint) -> Scope {
     }
 }
 
-/// A selector that picks no object: an operator nobody knows.
+/// Returns a selector that matches no object, by using an unknown operator.
 pub(super) fn match_nothing() -> LabelSelector {
     let never = k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelectorRequirement {
         key: String::new(),
@@ -138,13 +139,13 @@ pub(super) fn match_nothing() -> LabelSelector {
     }
 }
 
-/// Whether [`is_counted`] holds for any node.
+/// Returns true if [`is_counted`] is true for every node.
 fn counts_all(spec: &PodSpec, constraint: &TopologySpreadConstraint) -> bool {
     !nodeaffinity::has_requirements(spec)
         && constraint.node_taints_policy.as_deref() != Some("Honor")
 }
 
-/// Whether a node's pods count, by the constraint's inclusion policies.
+/// Returns true if the node is eligible under the constraint's node inclusion policies.
 fn is_counted(
     cluster: &Cluster<'_>,
     node: usize,
@@ -167,7 +168,8 @@ fn is_counted(
     true
 }
 
-/// The constraints that a pod goes by: its own, else those that its scheduler gives to all, for the pods of its kind.
+/// Returns the pod's own constraints or, if it has none, its scheduler profile's default constraints with the default
+/// selector.
 pub(super) fn constraints<'p>(
     cluster: &Cluster<'_>,
     scheduler: &Scheduler,
@@ -263,13 +265,13 @@ pub(super) fn hard(
     result
 }
 
-/// A ScheduleAnyway constraint.
+/// A `ScheduleAnyway` constraint.
 pub(super) struct SoftSpread {
     tally: TallyId,
-    /// `None`: every node is its own domain.
+    /// The topology domains, or `None` if every node is its own domain.
     domains: Option<Arc<Domains>>,
     max_skew: i32,
-    /// `None` for the system's default, which counts every node.
+    /// The constraint, or `None` for a system default, for which every node is eligible.
     constraint: Option<TopologySpreadConstraint>,
 }
 
@@ -277,7 +279,7 @@ fn is_per_host(key: &str) -> bool {
     key == HOSTNAME
 }
 
-/// The soft constraints, and whether nodes must carry all their labels to score.
+/// Returns the `ScheduleAnyway` constraints, and whether a node needs all their topology labels to get a score.
 pub(super) fn soft(
     cluster: &mut Cluster<'_>,
     scheduler: &Scheduler,
@@ -321,7 +323,7 @@ pub(super) fn soft(
     (soft, false)
 }
 
-/// The pods that the default spreads a pod from: those of the same ReplicaSet and Services.
+/// Returns the selector for default constraints, which matches the pods of the same ReplicaSet and Services.
 fn default_selector(cluster: &Cluster<'_>, pod: &Pod) -> Option<LabelSelector> {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     let mut labels: BTreeMap<String, String> = BTreeMap::new();
@@ -359,7 +361,7 @@ fn default_selector(cluster: &Cluster<'_>, pod: &Pod) -> Option<LabelSelector> {
     })
 }
 
-/// Scores of the nodes that passed the filters, 0 to 100.
+/// Returns the score of each feasible node, from 0 to 100.
 pub(super) fn score(
     cluster: &Cluster<'_>,
     spec: &PodSpec,
@@ -422,7 +424,7 @@ pub(super) fn score(
             }
         }
     }
-    // Fewer is better: turned around and scaled to 100.
+    // A lower sum is better, so invert it and scale to 100.
     let rounded: Vec<i64> = sums.iter().map(|sum| sum.round() as i64).collect();
     let counted = || {
         nodes

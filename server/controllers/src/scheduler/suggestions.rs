@@ -1,4 +1,4 @@
-//! What would help a pod that no node takes: a claim or a volume that is missing, and the pods that would have to go.
+//! Suggestions for an unschedulable pod: missing PVCs or PVs, and the pods that it would have to preempt.
 
 use std::sync::Arc;
 
@@ -31,7 +31,7 @@ pub(super) fn suggest<'a>(
     help
 }
 
-/// What a claim lacks to get its volume.
+/// Returns a suggestion for a PVC that cannot get a volume yet.
 fn volume_suggestion(
     view: &View,
     key: &ObjectKey,
@@ -69,7 +69,7 @@ fn volume_suggestion(
     }
 }
 
-/// The node where the least would have to go, did nobody matter more than the pod.
+/// Returns a suggestion that names the cheapest preemption if the pod had the highest priority.
 fn preemption_suggestion<'a>(
     cluster: &mut Cluster<'a>,
     pod: &Arc<Pod>,
@@ -99,7 +99,7 @@ fn names(pods: &[&Arc<Pod>]) -> String {
     names.collect::<Vec<_>>().join(" and ")
 }
 
-/// Who goes from a node, so that a pod can have it.
+/// Describes the preemption that will make the pod fit on a node.
 pub(super) fn describe_preemption(node: &str, victims: &[&Arc<Pod>]) -> String {
     match victims {
         [] => format!("the pod will fit on {node} once its terminating pods have exited"),

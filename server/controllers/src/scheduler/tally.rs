@@ -1,5 +1,5 @@
-//! How many pods that a selector picks run on each node: counted once per plan and selector, then
-//! kept up with the plan's own placements.
+//! Per-node counts of the pods that match a selector. They are computed once per plan and selector, and then updated
+//! with the plan's own placements.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use crate::labels::{Labels, selects};
 use crate::pod::{is_finished, is_terminating, node_of};
 use crate::view::View;
 
-/// A selector and the namespaces it looks in (sorted).
+/// A label selector and the sorted namespaces to which it applies.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Scope {
     pub namespaces: Vec<String>,
@@ -32,9 +32,9 @@ struct Tally {
 }
 
 pub(super) struct Counts {
-    /// By position of the node.
+    /// Number of matching pods, by node index.
     on_node: Vec<u32>,
-    /// The nodes that have any.
+    /// The nodes with at least one matching pod.
     occupied: Vec<usize>,
     pub total: u32,
 }
@@ -44,7 +44,7 @@ impl Counts {
         self.on_node[node]
     }
 
-    /// The nodes that have any, with how many.
+    /// Returns each node that has matching pods, with their number.
     pub fn present(&self) -> impl Iterator<Item = (usize, u32)> {
         self.occupied
             .iter()
@@ -70,16 +70,17 @@ impl Counts {
     }
 }
 
-/// A number for a [`Scope`] within one plan.
+/// Identifies the tally of a [`Scope`] within one plan.
 pub(super) type TallyId = usize;
 
 #[derive(Default)]
 pub(super) struct Tallies<'a> {
-    /// What this plan placed, which the view does not show yet.
+    /// This plan's placements, which the view does not contain yet.
     placed: Vec<(&'a Arc<Pod>, usize)>,
     placed_by_label: BTreeMap<(&'a str, &'a str), Vec<usize>>,
     tallies: Vec<Tally>,
-    /// Ids by the first label a selector demands, so that a placed pod asks few selectors.
+    /// Tally IDs by the first label that their selector requires, so that a placed pod is checked against few
+    /// selectors.
     by_label: BTreeMap<(String, String), Vec<TallyId>>,
     without_label: Vec<TallyId>,
 }
@@ -99,13 +100,12 @@ impl<'a> Tallies<'a> {
         &self.tallies[id].counts
     }
 
-    /// Whether a pod on a node is one of those that a tally counts.
+    /// Returns true if the tally counts this pod.
     pub fn counts(&self, id: TallyId, pod: &Pod) -> bool {
         is_counted(pod) && self.tallies[id].scope.matches(pod)
     }
 
-    /// The tally of a scope, counted now if this plan has not needed it yet. Pods that are going
-    /// away no longer count.
+    /// Returns the tally for a scope, and computes it on first use in this plan. Terminating pods are not counted.
     pub fn find(&mut self, view: &View, nodes: &[NodeState<'_>], scope: Scope) -> TallyId {
         let label = first_label(&scope);
         let candidates = match &label {
@@ -176,7 +176,7 @@ impl<'a> Tallies<'a> {
         }
     }
 
-    /// Takes the newest placement back.
+    /// Reverts the most recent placement.
     pub fn undo(&mut self) {
         let Some((pod, node)) = self.placed.pop() else {
             return;

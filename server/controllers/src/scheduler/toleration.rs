@@ -1,9 +1,9 @@
-//! Tolerations: which taints a pod puts up with.
+//! Matches tolerations against taints.
 
 use k8s_openapi::api::core::v1::{Taint, Toleration};
 
-/// Whether a toleration covers a taint. An empty effect covers all, and so does an empty key with
-/// `Exists`.
+/// Returns true if the toleration matches the taint. An empty effect matches all effects, and an empty key with
+/// `Exists` matches all keys.
 pub(crate) fn tolerates(toleration: &Toleration, taint: &Taint) -> bool {
     let effect = toleration.effect.as_deref().unwrap_or_default();
     if !effect.is_empty() && effect != taint.effect {

@@ -1,4 +1,5 @@
-//! A pod's claims: which nodes reach their volumes, and what is asked of the volume controller before the pod can go.
+//! The `PersistentVolumeController` plugin: finds the nodes that can access a pod's volumes, and the writes that bind
+//! its PVCs before the pod is bound.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,15 +24,15 @@ use crate::storage::{
 };
 use crate::view::View;
 
-/// A claim that gets its volume when the pod has a node.
+/// An unbound PVC with `WaitForFirstConsumer` binding.
 struct UnboundClaim {
     claim: Arc<PersistentVolumeClaim>,
     class: Arc<StorageClass>,
-    /// The node for which its volume is to be made, if that was said already.
+    /// The node already selected for provisioning, if any.
     selected: Option<String>,
-    /// Volumes that are there and would do, the best first.
+    /// Existing PVs that match the PVC, best first.
     candidates: Vec<Arc<PersistentVolume>>,
-    /// Where one can be made, if the driver says where it has room.
+    /// The CSIStorageCapacity objects with enough space, if the driver reports capacity.
     capacities: Option<Vec<Arc<CSIStorageCapacity>>>,
 }
 
@@ -45,29 +46,29 @@ impl UnboundClaim {
     }
 }
 
-/// A claim that waits, and the volume that is there for it.
+/// An unbound PVC and the existing PV assigned to it, or `None` if one must be provisioned.
 type Assignment<'a> = (&'a UnboundClaim, Option<&'a Arc<PersistentVolume>>);
 
-/// What the claims of one pod ask of its node.
+/// The volume scheduling state of one pod.
 #[derive(Default)]
 pub(super) struct PodVolumes {
-    /// Why no node will do.
+    /// A PVC error that rules out every node.
     pub find_claim_error: Option<Arc<str>>,
     bound: Vec<Arc<PersistentVolume>>,
-    /// The smallest first, so that each leaves the larger volumes to those who need them; then by name, see [`pre_bind`].
+    /// Unbound PVCs, smallest first so that larger PVs remain for larger PVCs, and then by name. See [`pre_bind`].
     unbound: Vec<UnboundClaim>,
-    /// A claim has its volume, and does not say so yet: the node would turn the pod away.
+    /// True if a PVC has a PV but its phase is not `Bound` yet. The node would reject the pod.
     binding_in_progress: bool,
-    /// A claim's volume is gone.
+    /// True if a PVC is bound to a PV that does not exist.
     lost: bool,
     in_use: bool,
-    /// Nodes that cannot have as many volumes.
+    /// Nodes on which the pod would exceed a volume limit.
     full: BTreeSet<String>,
-    /// Given to other pods' claims by the same plan.
+    /// PVs that this plan has assigned to the PVCs of other pods.
     assigned: BTreeSet<String>,
 }
 
-/// Why a node's volumes will not do; several can hold at once.
+/// The reasons that a node cannot satisfy a pod's volumes. Several can apply at once.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Conflicts {
     node_affinity: bool,
@@ -77,7 +78,7 @@ pub(super) struct Conflicts {
 }
 
 impl Conflicts {
-    /// Kubernetes' words.
+    /// Returns the kube-scheduler messages.
     pub fn reasons(self) -> Vec<String> {
         let all = [
             (
@@ -107,7 +108,7 @@ fn phase_of(claim: &PersistentVolumeClaim) -> Option<&str> {
     claim.status.as_ref()?.phase.as_deref()
 }
 
-/// What keeps a pod from every node, in Kubernetes' words.
+/// Returns the PVC error that rules out every node, if any, worded as in kube-scheduler.
 fn find_claim_error(view: &View, pod: &Pod) -> Option<String> {
     let mut immediate = false;
     for (key, ephemeral) in claims_of(pod) {
@@ -158,7 +159,7 @@ impl PodVolumes {
             return mounts;
         }
         mounts.assigned = cluster.assigned_volumes.clone();
-        // Two volumes of a pod can be the same claim.
+        // Deduplicate, because two volumes of a pod can use the same PVC.
         let claims: BTreeSet<ObjectKey> = claims_of(pod).map(|(claim, _)| claim).collect();
         for key in claims {
             let Some(claim) = view.claim(&key) else {
@@ -198,7 +199,7 @@ impl PodVolumes {
         mounts
     }
 
-    /// Whether they ask for anything.
+    /// Returns true if the pod's volumes do not restrict its placement.
     pub fn is_unconstrained(&self) -> bool {
         self.find_claim_error.is_none()
             && self.bound.is_empty()
@@ -209,7 +210,7 @@ impl PodVolumes {
     }
 
     pub fn check(&self, node: &Node) -> Result<(), Rejection<'static>> {
-        // Most pods have no claims: for theirs no node has to be looked at.
+        // Fast path: most pods have no PVCs.
         if self.is_unconstrained() {
             return Ok(());
         }
@@ -239,7 +240,7 @@ impl PodVolumes {
         }
     }
 
-    /// The volumes and claims that keep the pod from a node, for people.
+    /// Describes the PVs and PVCs that prevent the pod from running on a node.
     pub fn detail(&self, node: &Node) -> String {
         let inaccessible = self
             .bound
@@ -266,10 +267,10 @@ impl PodVolumes {
         details.join("; ")
     }
 
-    /// For each claim that waits, the volume that it would get on a node, nothing where one would be made. Otherwise the
-    /// claim that would get none.
+    /// Assigns each unbound PVC an existing PV on the node, or `None` if one can be provisioned. Fails with the first
+    /// PVC for which neither is possible.
     fn assign(&self, node: &Node) -> Result<Vec<Assignment<'_>>, &UnboundClaim> {
-        // Most pods wait for nothing; the set is copied for those alone that do.
+        // Most pods have no unbound PVCs, so avoid cloning the set for them.
         if self.unbound.is_empty() {
             return Ok(Vec::new());
         }
@@ -277,7 +278,7 @@ impl PodVolumes {
         let mut assignments = Vec::with_capacity(self.unbound.len());
         for unbound in &self.unbound {
             let selected = unbound.selected.as_deref();
-            // The controller is making the volume for that node.
+            // The volume is already being provisioned for another node.
             if selected.is_some_and(|selected| node.metadata.name.as_deref() != Some(selected)) {
                 return Err(unbound);
             }
@@ -305,8 +306,8 @@ impl PodVolumes {
     }
 }
 
-/// What has to be written before a pod can be bound to a node, so that its claims get their volumes there; empty where
-/// that was done and the controller is not ready yet. `None`: all claims are bound.
+/// Returns the writes that bind the pod's PVCs for a node, which must happen before the pod is bound. The list is empty
+/// if they were already made and the PV controller has not finished. Returns `None` if all PVCs are bound.
 pub(super) fn pre_bind(cluster: &mut Cluster<'_>, pod: &Pod, node: usize) -> Option<Vec<Intent>> {
     let mounts = PodVolumes::of(cluster, pod);
     if mounts.unbound.is_empty() && !mounts.binding_in_progress {
@@ -349,8 +350,8 @@ pub(super) fn pre_bind(cluster: &mut Cluster<'_>, pod: &Pod, node: usize) -> Opt
             }
         }
     }
-    // One after the other: whoever decides on a stale view fails at the first claim that has a node already, and cannot
-    // send the next one elsewhere.
+    // Write sequentially. A scheduler with a stale view then fails at the first PVC that already has a node, and cannot
+    // assign the next PVC to a different node.
     for (wave, intent) in (0..).zip(&mut intents) {
         intent.wave = wave;
     }

@@ -1,4 +1,4 @@
-//! How many volumes of a storage driver a node can have: those that its pods have, and what a further pod would add.
+//! The `NodeVolumeLimits` filter: enforces the maximum number of volumes per CSI driver on each node.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,21 +8,21 @@ use crate::pod::{is_finished, node_of};
 use crate::storage::{bound_volume, claims_of, class_of, csi_source};
 use crate::view::View;
 
-/// The nodes that say how many they can have. Most say nothing: then nothing is counted.
+/// Volume counts for the nodes whose CSINode reports a limit. Most report none, and then nothing is counted.
 #[derive(Clone, Default)]
 pub(super) struct VolumeLimits {
-    /// By driver and node.
+    /// Volumes and limit, by driver and node name.
     held: BTreeMap<(String, String), NodeVolumes>,
 }
 
 #[derive(Clone, Default)]
 struct NodeVolumes {
     limit: usize,
-    /// Each once, however many pods have it.
+    /// The distinct volumes in use. A volume shared by several pods counts once.
     volumes: BTreeSet<String>,
 }
 
-/// The drivers' volumes of a pod, each with its driver: there already, or to be made for it.
+/// Returns a pod's CSI volumes as (driver, volume) pairs, including those that are not provisioned yet.
 fn csi_volumes_of(view: &View, pod: &Pod) -> BTreeSet<(String, String)> {
     let mut disks = BTreeSet::new();
     for (key, _) in claims_of(pod) {
@@ -72,7 +72,7 @@ impl VolumeLimits {
         disks
     }
 
-    /// Counts a pod's volumes among those of a node.
+    /// Adds a pod's volumes to a node's count.
     pub fn add(&mut self, view: &View, pod: &Pod, node: &str) {
         if self.held.is_empty() {
             return;
@@ -84,7 +84,7 @@ impl VolumeLimits {
         }
     }
 
-    /// The nodes that would have more volumes with the pod than they can.
+    /// Returns the nodes on which the pod's volumes would exceed a limit.
     pub fn nodes_over_limit(&self, view: &View, pod: &Pod) -> BTreeSet<String> {
         if self.held.is_empty() {
             return BTreeSet::new();

@@ -1,8 +1,8 @@
-//! What would become of workloads that are not there yet, for `trireme explain --what-if`.
+//! What-if simulation for `trireme explain --what-if`: predicts where the pods of new or changed workloads would run.
 //!
-//! The controllers that make pods and volumes run on a view of their own, and the scheduler after them, until nobody wants
-//! anything more: so a StatefulSet comes one by one, and a changed Deployment replaces its pods within its bounds. A pod that
-//! has a node serves at once.
+//! The controllers that create pods and volumes run on a private view, alternating with the scheduler until nothing
+//! changes. A StatefulSet therefore starts its pods one by one, and a changed Deployment rolls within its limits. A
+//! scheduled pod becomes ready immediately.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,14 +26,14 @@ use crate::key::ObjectKey;
 use crate::pod::{is_active, node_of};
 use crate::view::{Change, Object, Transition, View, ViewError, controller_of};
 
-/// Looks of controllers at an object. A pod takes about three, and a cluster has some ten thousand of them: who needs more
-/// would never end.
+/// Maximum number of reconciliations. A pod needs about three and a cluster has around ten thousand pods, so a
+/// simulation that needs more is not converging.
 const MAX_RECONCILIATIONS: usize = 100_000;
 
-/// Equal rehearsals have equal results.
+/// Fixed seed, so that the same input gives the same result.
 const SEED: u64 = 0;
 
-/// The kinds that have pods, or are one, with the controllers that see to them.
+/// Returns the controllers that take part in the simulation, each with the kind that it reconciles.
 fn simulated_controllers() -> [(&'static Kind, &'static str); 9] {
     [
         (kinds::DEPLOYMENT, "deployment-controller"),
@@ -48,26 +48,26 @@ fn simulated_controllers() -> [(&'static Kind, &'static str); 9] {
     ]
 }
 
-/// What would become of one object.
+/// The predicted outcome for one object.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Outcome {
     pub kind: String,
-    /// `namespace/name`.
+    /// The object's `namespace/name`.
     pub object: String,
-    /// All its pods in the end, also those that it has today.
+    /// All of the object's pods at the end of the simulation, including existing ones.
     pub pods: Vec<PodOutcome>,
-    /// Why the first of them that waits does so.
+    /// Why the first pending pod is unschedulable.
     pub obstacle: Option<Explanation>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct PodOutcome {
-    /// `namespace/name`.
+    /// The pod's `namespace/name`.
     pub pod: String,
     pub node: Option<String>,
-    /// Pods that would have to go for it.
+    /// The pods that this pod would preempt.
     pub in_place_of: Vec<String>,
 }
 
@@ -81,13 +81,13 @@ pub enum WhatIfError {
     NotConverged,
 }
 
-/// Whether objects of the kind have an [`Outcome`].
+/// Returns true if objects of this kind are or create pods, and so get an [`Outcome`].
 pub fn has_pods(kind: &Kind) -> bool {
     let mut simulated = simulated_controllers().into_iter();
     !affects_placement(kind) && simulated.any(|(existing, _)| existing == kind)
 }
 
-/// Whether objects of the kind matter to where pods go, though they have none.
+/// Returns true if objects of this kind affect scheduling but do not create pods.
 pub fn affects_placement(kind: &Kind) -> bool {
     [
         kinds::PERSISTENT_VOLUME_CLAIM,
@@ -105,8 +105,8 @@ pub fn affects_placement(kind: &Kind) -> bool {
     .contains(&kind)
 }
 
-/// Adds objects to a view, or changes those of their names, and follows what becomes of them. They are complete but for what
-/// the model fills in; `admit` does to a new pod what else the API would.
+/// Creates or updates `objects` in the view and simulates the result. The objects must be complete apart from defaults.
+/// `admit` applies the API server's remaining admission steps to a new pod.
 pub fn simulate(
     view: View,
     objects: Vec<(Kind, Value)>,
@@ -144,13 +144,13 @@ pub fn simulate(
         .collect())
 }
 
-/// A pod that gets a node.
+/// The scheduler's placement of one pod.
 struct Placement {
     pod: ObjectKey,
     node: String,
-    /// What its claims need first.
+    /// The writes that the pod's claims need before binding.
     pre_bind: Vec<Intent>,
-    /// Who has to go for it.
+    /// The pods to preempt.
     victims: Vec<ObjectKey>,
 }
 
@@ -158,18 +158,18 @@ struct Simulation<'a> {
     view: View,
     controllers: Vec<Box<dyn Controller>>,
     admit: &'a dyn Fn(&mut Value),
-    /// By uid: from which of the given objects it comes.
+    /// For each UID, the index of the input object that it derives from.
     origins: BTreeMap<String, usize>,
-    /// Controllers, by their position, and the keys they have to look at.
+    /// Work queue of (controller index, key) pairs.
     work_queue: BTreeSet<(usize, ObjectKey)>,
-    /// Who had to go for a pod.
+    /// The pods that each pod preempted.
     preempted: BTreeMap<ObjectKey, Vec<String>>,
     created: usize,
     reconciliations: usize,
 }
 
 impl Simulation<'_> {
-    /// As `kubectl apply` would, or `kubectl replace --force` where nothing can be changed.
+    /// Applies an object like `kubectl apply`, or like `kubectl replace --force` for immutable kinds.
     fn apply(
         &mut self,
         kind: &Kind,
@@ -195,7 +195,7 @@ impl Simulation<'_> {
         }
     }
 
-    /// With its pods, if it has some.
+    /// Deletes an object together with its pods.
     fn delete_with_pods(&mut self, object: &Object) -> Result<(), WhatIfError> {
         let uid = object.metadata().uid.as_deref().unwrap_or_default();
         let pods = self.view.dependents_of(uid);
@@ -238,7 +238,8 @@ impl Simulation<'_> {
         }
     }
 
-    /// The given object from which another one comes: itself, its controller, or that one's.
+    /// Returns the index of the input object that this object derives from: itself, its controller or its controller's
+    /// controller.
     fn origin(&self, metadata: &ObjectMeta) -> Option<usize> {
         let of = |uid: &str| self.origins.get(uid).copied();
         of(metadata.uid.as_deref()?).or_else(|| {
@@ -250,7 +251,7 @@ impl Simulation<'_> {
         })
     }
 
-    /// Lets the controllers do what follows from the given objects. What the cluster does of itself is left out.
+    /// Runs the controllers until the work queue is empty. Objects that do not derive from the input are skipped.
     fn settle(&mut self) -> Result<(), WhatIfError> {
         let simulated = simulated_controllers();
         while let Some((number, key)) = self.work_queue.pop_first() {
@@ -258,19 +259,19 @@ impl Simulation<'_> {
             let Some(&(kind, _)) = simulated.iter().find(|(_, existing)| *existing == name) else {
                 continue;
             };
-            // The binder has keys of both kinds.
+            // The PV controller has keys for both PVCs and PVs.
             let kind = match key.namespace.is_empty() {
                 true => kinds::PERSISTENT_VOLUME,
                 false => kind,
             };
             let object = self.view.get(kind, &key);
             let origin = object.and_then(|object| self.origin(object.metadata()));
-            // Whose pod was replaced or had to go, its devices are free.
+            // Always reconcile ResourceClaims, so that the devices of replaced or preempted pods are freed.
             if origin.is_none() && kind != kinds::RESOURCE_CLAIM {
                 continue;
             }
             self.count_reconciliation()?;
-            // Each look draws other names.
+            // Vary the seed, so that each reconciliation generates different names.
             let seed = SEED + self.reconciliations as u64;
             let plan = self.controllers[number].reconcile(&self.view, &key, seed);
             for intent in plan.intents {
@@ -314,7 +315,8 @@ impl Simulation<'_> {
                 name,
                 ..
             } => self.change(&kind, Change::Delete(ObjectKey::new(namespace, name))),
-            // Of namespaces, secrets and certificates, which no pod's place depends on; the scheduler's own is `run`.
+            // Actions on namespaces, CRDs, Secrets and CSRs do not affect scheduling. Bindings are applied by
+            // `start_pod`.
             Action::Bind { .. }
             | Action::FinalizeNamespace { .. }
             | Action::FinalizeCrd { .. }
@@ -324,7 +326,7 @@ impl Simulation<'_> {
         }
     }
 
-    /// One plan of the scheduler.
+    /// Runs one scheduling pass and returns its placements.
     fn placements(&self) -> Vec<Placement> {
         let mut round = Round::new(&self.view, SEED);
         let mut placements = Vec::new();
@@ -350,12 +352,12 @@ impl Simulation<'_> {
         placements
     }
 
-    /// Whether a pod got a node.
+    /// Applies one scheduling pass. Returns true if it placed any pod.
     fn schedule(&mut self) -> Result<bool, WhatIfError> {
         let placements = self.placements();
         let any = !placements.is_empty();
         for placement in placements {
-            // Devices count as given when their claims say so, which takes a plan or two.
+            // Devices count as allocated only once the claim's status shows it, which takes one or two more passes.
             let has_claims = self
                 .view
                 .pod(&placement.pod)
@@ -378,7 +380,7 @@ impl Simulation<'_> {
         Ok(any)
     }
 
-    /// The pod has a node, and serves.
+    /// Binds the pod to the node and marks it running and ready.
     fn start_pod(&mut self, key: &ObjectKey, node: String) {
         let Some(pod) = self.view.pod(key) else {
             return;
@@ -390,7 +392,7 @@ impl Simulation<'_> {
         status.conditions = Some(vec![PodCondition {
             type_: "Ready".to_owned(),
             status: "True".to_owned(),
-            // For as long as anybody may ask for.
+            // Use the epoch, so that any `minReadySeconds` is satisfied.
             last_transition_time: Some(Time(Timestamp::UNIX_EPOCH)),
             ..PodCondition::default()
         }]);
@@ -429,7 +431,7 @@ fn is_about_devices(intent: &Intent) -> bool {
     }
 }
 
-/// An object as the API has it, of the kinds that controllers change here.
+/// Serializes an object, if it is of a kind that the simulated controllers modify.
 fn value_of(object: &Object) -> Option<Value> {
     Some(match object {
         Object::Pod(it) => object_value(&**it),

@@ -1,4 +1,4 @@
-//! Requests for certificates as their controllers see them.
+//! The view's representation of a CertificateSigningRequest.
 
 use std::collections::BTreeMap;
 
@@ -12,10 +12,10 @@ use trireme_model::typed::Typed;
 pub struct CsrSummary {
     pub metadata: ObjectMeta,
     pub signer: String,
-    /// What has been said of it, and when.
+    /// The CSR's condition types, each with its `lastUpdateTime`.
     pub conditions: BTreeMap<String, Option<Timestamp>>,
     pub is_issued: bool,
-    /// All of it, for who signs.
+    /// The complete object, for the signer.
     pub object: Value,
 }
 

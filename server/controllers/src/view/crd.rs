@@ -1,4 +1,4 @@
-//! Definitions of kinds as their controllers see them: without schemas, which are most of their bytes.
+//! The view's representation of a CustomResourceDefinition. It omits the schemas, which make up most of a CRD's size.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::Value;
@@ -9,13 +9,13 @@ use trireme_model::validate;
 pub struct CrdSummary {
     pub metadata: ObjectMeta,
     pub group: String,
-    /// The names that it asks for.
+    /// The requested names, from `spec.names`.
     pub names: Value,
-    /// With the names that it has, and its conditions.
+    /// The status, with the accepted names and the conditions.
     pub status: Value,
-    /// The authority of the webhook that converts its objects is none.
+    /// True if the conversion webhook's `caBundle` is invalid.
     pub invalid_ca_bundle: bool,
-    /// What became of its question to Kubernetes' reviewers, in a group of Kubernetes' own: status, reason and message.
+    /// Status, reason and message of the API approval condition, for a CRD in a protected Kubernetes group.
     pub approval: Option<(&'static str, &'static str, String)>,
 }
 

@@ -1,4 +1,4 @@
-//! Devices as their drivers offer them, and who has to do with which claim.
+//! DRA objects in the view: ResourceSlices, and the indexes between pools, ResourceClaims and pods.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,15 +16,15 @@ use super::{Object, View};
 use crate::dra::{consumers, used_by};
 use crate::key::ObjectKey;
 
-/// Driver and name.
+/// A device pool's driver and name.
 pub(crate) type Pool = (String, String);
 
-/// A ResourceSlice, ready for selectors.
+/// A ResourceSlice, with its devices prepared for CEL selectors.
 #[derive(Clone, Debug)]
 pub struct Slice {
     pub metadata: ObjectMeta,
     pub spec: ResourceSliceSpec,
-    /// Of each device.
+    /// The selector input for each device.
     pub traits: Vec<DeviceProperties>,
 }
 
@@ -60,13 +60,13 @@ type Index<K> = BTreeMap<K, BTreeSet<ObjectKey>>;
 pub(crate) struct DeviceIndexes {
     pub slices_by_pool: Index<Pool>,
     claims_by_pool: Index<Pool>,
-    /// By uid.
+    /// ResourceClaims by the UID of each consumer in `reservedFor`.
     claims_by_consumer: Index<String>,
     pods_by_claim: Index<ObjectKey>,
 }
 
 impl DeviceIndexes {
-    /// Of an object that comes, or goes.
+    /// Adds an object to the indexes, or removes it.
     pub fn update(&mut self, key: &ObjectKey, object: &Object, added: bool) {
         fn note<K: Ord>(index: &mut Index<K>, by: K, key: &ObjectKey, added: bool) {
             match added {
@@ -114,7 +114,7 @@ impl View {
         self.objects.resource_claims.get(key)
     }
 
-    /// Those of its newest generation.
+    /// Returns the slices of a pool's latest generation.
     pub(crate) fn slices_in(&self, pool: &Pool) -> Vec<&Arc<Slice>> {
         let mut slices = lookup(
             self.index.devices.slices_by_pool.get(pool),
@@ -125,7 +125,7 @@ impl View {
         slices
     }
 
-    /// Claims that have devices of a pool.
+    /// Returns the ResourceClaims that have devices allocated from a pool.
     pub(crate) fn claims_in(&self, pool: &Pool) -> Vec<&Arc<ResourceClaim>> {
         lookup(
             self.index.devices.claims_by_pool.get(pool),
@@ -141,7 +141,7 @@ impl View {
         )
     }
 
-    /// Pods that name a claim, whether or not it is reserved for them.
+    /// Returns the pods that reference a ResourceClaim, whether or not it is reserved for them.
     pub(crate) fn pods_claiming(&self, claim: &ObjectKey) -> Vec<&Arc<Pod>> {
         lookup(
             self.index.devices.pods_by_claim.get(claim),

@@ -1,4 +1,4 @@
-//! Reading a view.
+//! Read accessors of [`View`].
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -17,7 +17,7 @@ use trireme_model::scheduler::{self, Schedulers};
 use super::{NodeUsage, Object, SecretSummary, View};
 use crate::key::ObjectKey;
 
-/// The part of a map that lies in one namespace.
+/// Returns the entries of a map that belong to one namespace.
 pub(crate) fn in_namespace<'a, T>(
     map: &'a BTreeMap<ObjectKey, T>,
     namespace: &'a str,
@@ -32,7 +32,7 @@ impl View {
         self.objects.get(kind, key)
     }
 
-    /// Keys of all objects of a kind, those of one namespace where one is named.
+    /// Returns the keys of all objects of a kind, optionally limited to one namespace.
     pub fn keys(&self, kind: &Kind, namespace: Option<&str>) -> Vec<ObjectKey> {
         self.objects.keys(kind, namespace)
     }
@@ -57,7 +57,7 @@ impl View {
         self.objects.pods.values()
     }
 
-    /// Pods bound to a node, whether or not the node exists.
+    /// Returns the pods bound to a node, whether or not the node exists.
     pub fn pods_on<'a>(&'a self, node: &str) -> impl Iterator<Item = &'a Arc<Pod>> {
         self.index
             .pods_by_node
@@ -67,12 +67,12 @@ impl View {
             .filter_map(|key| self.objects.pods.get(key))
     }
 
-    /// What the pods on a node ask for, all together.
+    /// Returns the total requests of the pods on a node.
     pub fn usage_of(&self, node: &str) -> Option<&NodeUsage> {
         self.usage.nodes.get(node)
     }
 
-    /// The schedulers that pods can ask for.
+    /// Returns the scheduler profiles that pods can select.
     pub fn schedulers(&self) -> &Schedulers {
         let key = ObjectKey::new(scheduler::CONFIG_NAMESPACE, scheduler::CONFIG_MAP);
         match self.objects.scheduler_configs.get(&key) {
@@ -85,7 +85,7 @@ impl View {
         self.objects.secrets.get(key)
     }
 
-    /// Those of one namespace.
+    /// Returns the Secrets in a namespace.
     pub fn secrets<'a>(
         &'a self,
         namespace: &'a str,
@@ -138,17 +138,17 @@ impl View {
         self.objects.storage_classes.get(&ObjectKey::cluster(name))
     }
 
-    /// What a storage driver says of itself; it need not say anything.
+    /// Returns a CSI driver's CSIDriver object, which is optional.
     pub fn csi_driver(&self, name: &str) -> Option<&Arc<CSIDriver>> {
         self.objects.csi_drivers.get(&ObjectKey::cluster(name))
     }
 
-    /// The storage drivers of a node.
+    /// Returns the CSINode object, which lists a node's CSI drivers.
     pub fn csi_node(&self, name: &str) -> Option<&Arc<CSINode>> {
         self.objects.csi_nodes.get(&ObjectKey::cluster(name))
     }
 
-    /// Where a volume is attached, or is to be.
+    /// Returns the VolumeAttachments of a PV, including pending ones.
     pub fn attachments_of<'a>(
         &'a self,
         volume: &str,
@@ -161,7 +161,7 @@ impl View {
             .filter_map(|key| self.objects.volume_attachments.get(key))
     }
 
-    /// Pods that mount a claim, whether or not they have a node.
+    /// Returns the pods that mount a PVC, whether or not they are scheduled.
     pub fn pods_mounting<'a>(&'a self, claim: &ObjectKey) -> impl Iterator<Item = &'a Arc<Pod>> {
         self.index
             .pods_by_claim
@@ -171,7 +171,7 @@ impl View {
             .filter_map(|key| self.objects.pods.get(key))
     }
 
-    /// Volumes that are reserved for a claim of this name.
+    /// Returns the PVs that are reserved for a PVC of this name.
     pub fn volumes_for<'a>(
         &'a self,
         claim: &ObjectKey,
@@ -184,7 +184,7 @@ impl View {
             .filter_map(|key| self.objects.persistent_volumes.get(key))
     }
 
-    /// Pods whose controller has this uid.
+    /// Returns the pods whose controller has this UID.
     pub fn pods_of<'a>(&'a self, controller_uid: &str) -> impl Iterator<Item = &'a Arc<Pod>> {
         self.index
             .pods_by_controller
@@ -194,7 +194,7 @@ impl View {
             .filter_map(|key| self.objects.pods.get(key))
     }
 
-    /// Pods of a namespace that no controller owns.
+    /// Returns the pods in a namespace that have no controller.
     pub fn orphan_pods<'a>(&'a self, namespace: &str) -> impl Iterator<Item = &'a Arc<Pod>> {
         self.index
             .orphan_pods
@@ -204,13 +204,13 @@ impl View {
             .filter_map(|key| self.objects.pods.get(key))
     }
 
-    /// Pods of a namespace that carry all of these labels; with none, all of the namespace.
+    /// Returns the pods in a namespace that have all these labels. With no labels, returns all its pods.
     pub fn pods_labelled<'a>(
         &'a self,
         namespace: &'a str,
         labels: &'a BTreeMap<String, String>,
     ) -> Vec<&'a Arc<Pod>> {
-        // The label that the fewest pods carry bounds the walk.
+        // Scan only the pods that have the rarest label.
         let rarest = labels
             .iter()
             .map(|(name, value)| self.index.pods_with_label(namespace, name, value))
@@ -233,7 +233,7 @@ impl View {
         }
     }
 
-    /// ReplicaSets whose controller has this uid.
+    /// Returns the ReplicaSets whose controller has this UID.
     pub fn replica_sets_of<'a>(
         &'a self,
         controller_uid: &str,
@@ -246,7 +246,7 @@ impl View {
             .filter_map(|key| self.objects.replica_sets.get(key))
     }
 
-    /// Slices that carry the service's name in `kubernetes.io/service-name`.
+    /// Returns the EndpointSlices whose `kubernetes.io/service-name` label names the Service.
     pub fn slices_of<'a>(
         &'a self,
         service: &ObjectKey,
@@ -259,13 +259,13 @@ impl View {
             .filter_map(|key| self.objects.endpoint_slices.get(key))
     }
 
-    /// The object with this uid.
+    /// Returns the object with this UID.
     pub fn by_uid(&self, uid: &str) -> Option<Object> {
         let (kind, key) = self.index.by_uid.get(uid)?;
         self.get(kind, key)
     }
 
-    /// Objects that name this uid among their owners.
+    /// Returns the objects that have an owner reference to this UID.
     pub fn dependents_of<'a>(&'a self, owner_uid: &str) -> impl Iterator<Item = Object> + 'a {
         self.index
             .dependents

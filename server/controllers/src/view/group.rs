@@ -1,4 +1,4 @@
-//! Pods that get nodes together, or wait together: a PodGroup, of Kubernetes or as scheduler plugins have it.
+//! PodGroups for gang scheduling: both the Kubernetes kind and the scheduler-plugins (coscheduling) kind.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,15 +13,15 @@ use trireme_model::typed::Typed;
 use super::{Resources, View};
 use crate::key::ObjectKey;
 
-/// What the two kinds have in common.
+/// The fields that both PodGroup kinds share.
 #[derive(Clone, Debug)]
 pub struct PodGroup {
     pub metadata: ObjectMeta,
-    /// How many pods have to have nodes at once; 1 where they do not need each other.
+    /// Minimum number of pods that must be scheduled together. It is 1 if the pods are independent.
     pub min_members: usize,
-    /// What has to be free in the cluster before the first of them gets a node.
+    /// Resources that must be free in the cluster before any pod of the group is scheduled (`minResources`).
     pub resources: Resources,
-    /// As the API has it.
+    /// The complete API object.
     pub object: Value,
 }
 
@@ -45,7 +45,7 @@ impl Typed for PodGroup {
     }
 }
 
-/// Kind and key of the group that a pod is in. Its own field goes before a label.
+/// Returns the kind and key of the pod's group. `spec.schedulingGroup` takes precedence over the label.
 pub(crate) fn group_of(pod: &Pod) -> Option<(&'static Kind, ObjectKey)> {
     let spec = pod.spec.as_ref();
     let group = spec.and_then(|spec| spec.scheduling_group.as_ref());
@@ -67,7 +67,7 @@ impl View {
         }
     }
 
-    /// All pods that name a group, whether or not it is there.
+    /// Returns the pods that reference a group, whether or not the group exists.
     pub(crate) fn pods_in<'a>(
         &'a self,
         kind: &'static Kind,

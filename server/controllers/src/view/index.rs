@@ -1,5 +1,5 @@
-//! The indexes over a view's objects. Every `add` has its `remove` with the same object, so an
-//! index never outlives what it points to.
+//! Indexes over a view's objects. Every `add` is paired with a `remove` of the same object, so an index entry never
+//! outlives its object.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,34 +14,34 @@ use super::group::group_of;
 use crate::key::ObjectKey;
 use crate::storage;
 
-/// Names the service a slice belongs to.
+/// Label that names the Service to which an EndpointSlice belongs.
 pub(crate) const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Indexes {
     pub pods_by_node: BTreeMap<String, BTreeSet<ObjectKey>>,
     pub pods_by_controller: BTreeMap<String, BTreeSet<ObjectKey>>,
-    /// By namespace.
+    /// Pods without a controller, by namespace.
     pub orphan_pods: BTreeMap<String, BTreeSet<ObjectKey>>,
-    /// By namespace, label name and label value.
+    /// Pods by namespace, label name and label value.
     pods_by_label: BTreeMap<String, BTreeMap<String, BTreeMap<String, BTreeSet<ObjectKey>>>>,
-    /// Pods that wait for a node and are not finished or being deleted.
+    /// Unscheduled pods that are neither finished nor terminating.
     pub pending_pods: BTreeSet<ObjectKey>,
-    /// Pods on a node that care who is near them: affinity or anti-affinity between pods.
+    /// Bound pods that have pod affinity or anti-affinity.
     pub pods_with_affinity: BTreeSet<ObjectKey>,
     /// Succeeded and failed pods, oldest first.
     pub finished_pods: BTreeSet<(Option<Timestamp>, ObjectKey)>,
-    /// By when they were last seen, oldest first.
+    /// Events by their last occurrence, oldest first.
     pub events_by_age: BTreeSet<(Timestamp, ObjectKey)>,
     pub replica_sets_by_controller: BTreeMap<String, BTreeSet<ObjectKey>>,
     pub slices_by_service: BTreeMap<ObjectKey, BTreeSet<ObjectKey>>,
-    /// Pods by the group that they are in.
+    /// Pods by their PodGroup.
     pub pods_by_group: BTreeMap<(&'static Kind, ObjectKey), BTreeSet<ObjectKey>>,
-    /// Pods by the claims that they mount.
+    /// Pods by the PVCs that they mount.
     pub pods_by_claim: BTreeMap<ObjectKey, BTreeSet<ObjectKey>>,
-    /// Volumes by the claim in their `claimRef`.
+    /// PVs by the PVC in their `claimRef`.
     pub volumes_by_claim: BTreeMap<ObjectKey, BTreeSet<ObjectKey>>,
-    /// Attachments by the volume's name.
+    /// VolumeAttachments by PV name.
     pub attachments_by_volume: BTreeMap<String, BTreeSet<ObjectKey>>,
     pub devices: DeviceIndexes,
     pub by_uid: BTreeMap<String, (Kind, ObjectKey)>,
@@ -56,7 +56,7 @@ pub(crate) fn controller_of(metadata: &ObjectMeta) -> Option<&OwnerReference> {
         .find(|owner| owner.controller == Some(true))
 }
 
-/// The node a pod is bound to.
+/// Returns the name of the node that a pod is bound to.
 pub(crate) fn node_of(pod: &Pod) -> Option<&str> {
     pod.spec
         .as_ref()?
@@ -72,7 +72,7 @@ pub(crate) fn phase_of(pod: &Pod) -> &str {
         .unwrap_or("")
 }
 
-/// Succeeded or Failed: it runs no more and takes no room.
+/// Returns true if the pod is in a terminal phase (`Succeeded` or `Failed`), and so uses no node resources.
 pub(crate) fn is_finished(pod: &Pod) -> bool {
     matches!(phase_of(pod), "Succeeded" | "Failed")
 }

@@ -1,9 +1,8 @@
-//! How long a node has been silent, by this view's own time.
+//! Node heartbeat tracking, in the view's own time.
 //!
-//! A node renews its Lease (or its Ready condition) by its own clock, which need not agree with
-//! ours. So what counts is when this view first saw the newest renewal, never the time written in
-//! it. A view that has just been filled (a new leader) sees every node for the first time: all get
-//! the full grace again.
+//! A node timestamps its Lease renewals and its `Ready` condition with its own clock, which may be skewed. The view
+//! therefore records when it first observed each renewal and ignores the timestamp's value. A new leader's view
+//! observes every node for the first time, so all nodes get a full grace period.
 
 use std::collections::BTreeMap;
 
@@ -14,15 +13,15 @@ use k8s_openapi::api::core::v1::{Node, NodeCondition, Taint};
 use super::Object;
 use crate::key::ObjectKey;
 
-/// Where node agents keep their Leases.
+/// The namespace of the node Leases.
 pub(crate) const NODE_LEASE_NAMESPACE: &str = "kube-node-lease";
 
-/// The newest sign of life of a node.
+/// A node's latest heartbeat.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Observation {
-    /// What was written: a renewal or heartbeat time, by the node's clock.
+    /// The renewal or heartbeat timestamp, by the node's clock.
     pub renewed: Option<Timestamp>,
-    /// When this view first saw it, by the view's time.
+    /// When this view first observed the heartbeat, in view time.
     pub seen: Timestamp,
 }
 
@@ -30,9 +29,9 @@ pub struct Observation {
 pub(crate) struct Heartbeats {
     leases: BTreeMap<String, Observation>,
     statuses: BTreeMap<String, Observation>,
-    /// When any node last gave a sign of life, also one that is gone since.
+    /// When the last heartbeat from any node was observed, including nodes that have since been deleted.
     latest: Option<Timestamp>,
-    /// When each NoExecute taint of a node was first seen, by key and value.
+    /// When each `NoExecute` taint of a node was first observed, by node, and by taint key and value.
     taints: BTreeMap<String, BTreeMap<(String, Option<String>), Timestamp>>,
 }
 
@@ -45,7 +44,8 @@ fn renewal(lease: &Lease) -> Option<Timestamp> {
         .map(|renewed| renewed.0)
 }
 
-/// The Ready condition, if the node agent wrote it: one that says Unknown is ours.
+/// Returns the `Ready` condition if the node agent wrote it. The status `Unknown` comes from the node lifecycle
+/// controller.
 fn ready(node: &Node) -> Option<&NodeCondition> {
     let mut conditions = node.status.as_ref()?.conditions.as_ref()?.iter();
     conditions.find(|condition| condition.type_ == "Ready" && condition.status != "Unknown")
@@ -59,7 +59,7 @@ fn heartbeat(node: &Node) -> Option<Timestamp> {
     ready(node)?.last_heartbeat_time.as_ref().map(|at| at.0)
 }
 
-/// Answers whether this is a sign of life.
+/// Records a renewal timestamp. Returns true if it is a new heartbeat.
 fn record_heartbeat(
     map: &mut BTreeMap<String, Observation>,
     name: &str,
@@ -94,7 +94,7 @@ impl Heartbeats {
         }
     }
 
-    /// When the last sign of life came, whoever gave it.
+    /// Returns when the last heartbeat from any node was observed.
     pub fn latest(&self) -> Option<Timestamp> {
         self.latest
     }
@@ -118,21 +118,20 @@ impl Heartbeats {
         }
     }
 
-    /// When this view first saw a NoExecute taint that the node still has.
+    /// Returns when this view first observed a `NoExecute` taint that the node still has.
     pub fn taint_seen(&self, node: &str, taint: &Taint) -> Option<Timestamp> {
         let identity = (taint.key.clone(), taint.value.clone());
         self.taints.get(node)?.get(&identity).copied()
     }
 
-    /// When the node last gave a sign of life, by the view's time.
+    /// Returns when the node's last heartbeat was observed, in view time.
     pub fn last_seen(&self, node: &str) -> Option<Timestamp> {
         let lease = self.leases.get(node).map(|it| it.seen);
         let status = self.statuses.get(node).map(|it| it.seen);
         lease.max(status)
     }
 
-    /// Forgets nodes and leases that are gone for good, so that the maps stay as large as the
-    /// cluster.
+    /// Removes the state of a deleted node or Lease, so that the maps do not grow without bound.
     pub fn remove(&mut self, object: &Object, key: &ObjectKey) {
         match object {
             Object::Lease(_) if key.namespace == NODE_LEASE_NAMESPACE => {

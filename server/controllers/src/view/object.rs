@@ -1,5 +1,5 @@
-//! Objects in the form the view holds them: typed where a decision reads their content, metadata
-//! only where garbage collection and namespace deletion are all that ask for them.
+//! The view's object types. Kinds whose content a controller or the scheduler reads are stored typed. All others keep
+//! only their metadata, for garbage collection and namespace deletion.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -41,23 +41,23 @@ use super::get::in_namespace;
 use super::group::PodGroup;
 use crate::key::ObjectKey;
 
-/// The ConfigMap with the cluster's CA that every namespace has.
+/// Name of the ConfigMap that contains the cluster's CA in every namespace.
 pub const ROOT_CA_CONFIG_MAP: &str = "kube-root-ca.crt";
 
 pub(crate) type Store<T> = BTreeMap<ObjectKey, Arc<T>>;
 
-/// Makes [`Object`] and [`Objects`] of the kinds whose content decisions read. A line here is all that the view asks of
-/// a further one.
+/// Generates [`Object`] and [`Objects`] for the kinds that are stored typed. Adding a kind to the view takes one more
+/// line in the invocation.
 macro_rules! typed {
     ($($(#[$doc:meta])* $variant:ident($content:ty): $kind:ident $(named $name:ident)?, in $store:ident;)*) => {
-        /// An object and its kind; cheap to clone.
+        /// An object of any kind. Cheap to clone.
         #[derive(Clone, Debug)]
         pub enum Object {
             $($(#[$doc])* $variant(Arc<$content>),)*
             Other(Arc<Outline>),
         }
 
-        /// All objects of a view.
+        /// All objects in a view, by kind.
         #[derive(Clone, Debug, Default)]
         pub(crate) struct Objects {
             $(pub $store: Store<$content>,)*
@@ -72,14 +72,14 @@ macro_rules! typed {
                         kind: kind.kind().to_owned(),
                     });
                 }
-                // Half of a small object's bytes, read by no decision. An update that carries none leaves
-                // the stored ones alone, as in Kubernetes.
+                // `managedFields` is half the size of a small object, and no controller reads it. An update without it
+                // leaves the stored value unchanged, as in Kubernetes.
                 meta::metadata_mut(&mut value).remove("managedFields");
                 $(if kind == kinds::$kind $(&& meta::name(&value) == $name)? {
                     return Ok(Object::$variant(read(kind, value)?));
                 })*
                 let replicas = replicas(kind, &value);
-                // `kubectl apply` keeps a copy of the whole object there.
+                // Drop the annotations, because `kubectl apply` stores a copy of the whole object in them.
                 meta::metadata_mut(&mut value).remove("annotations");
                 let metadata = value.get_mut("metadata").map(Value::take);
                 let metadata: Arc<ObjectMeta> = read(kind, metadata.unwrap_or_default())?;
@@ -113,7 +113,7 @@ macro_rules! typed {
                 self.others.get(kind)?.get(key).cloned().map(Object::Other)
             }
 
-            /// Keys of all objects of a kind, those of one namespace where one is named.
+            /// Returns the keys of all objects of a kind, optionally limited to one namespace.
             pub fn keys(&self, kind: &Kind, namespace: Option<&str>) -> Vec<ObjectKey> {
                 let mut keys = match self.others.get(kind) {
                     Some(others) => pick(others, namespace),
@@ -156,11 +156,12 @@ typed! {
     Service(Service): SERVICE, in services;
     Endpoints(Endpoints): ENDPOINTS, in endpoints;
     EndpointSlice(EndpointSlice): ENDPOINT_SLICE, in endpoint_slices;
-    /// A ConfigMap named [`ROOT_CA_CONFIG_MAP`]; all others are [`Object::Other`].
+    /// A ConfigMap named [`ROOT_CA_CONFIG_MAP`]. ConfigMaps without a variant of their own are [`Object::Other`].
     RootCa(ConfigMap): CONFIG_MAP named ROOT_CA_CONFIG_MAP, in root_cas;
-    /// A ConfigMap of that name; the one in `kube-system` says which schedulers there are.
+    /// A ConfigMap with the name of the scheduler configuration. The one in `kube-system` defines the scheduler
+    /// profiles.
     SchedulerConfig(SchedulerConfig): CONFIG_MAP named SCHEDULER_CONFIG_MAP, in scheduler_configs;
-    /// A ConfigMap of that name; the one in `kube-public` says how to find the cluster.
+    /// A ConfigMap named `cluster-info`. The one in `kube-public` is used for cluster discovery.
     ClusterInfo(ConfigMap): CONFIG_MAP named CLUSTER_INFO, in cluster_infos;
     Lease(Lease): LEASE, in leases;
     ReplicaSet(ReplicaSet): REPLICA_SET, in replica_sets;
@@ -199,12 +200,12 @@ typed! {
     Definition(CrdSummary): CUSTOM_RESOURCE_DEFINITION, in definitions;
 }
 
-/// The metadata of an object whose content no decision reads.
+/// The metadata of an object whose content no controller reads.
 #[derive(Clone, Debug)]
 pub struct Outline {
     pub kind: Kind,
     pub metadata: ObjectMeta,
-    /// The pods that it asks for, where its kind has a scale.
+    /// The desired replica count, if the kind has a `scale` subresource.
     pub replicas: Option<i32>,
 }
 
@@ -214,37 +215,37 @@ fn replicas(kind: &Kind, object: &Value) -> Option<i32> {
     i32::try_from(replicas).ok()
 }
 
-/// The schedulers that a ConfigMap describes; where it has faults, those of a cluster that says nothing of them.
+/// The scheduler profiles that a ConfigMap defines, or the defaults if it is invalid.
 #[derive(Clone, Debug)]
 pub struct SchedulerConfig {
     pub metadata: ObjectMeta,
     pub schedulers: Schedulers,
 }
 
-/// An event without its text: when it was last seen is all that its removal asks.
+/// An Event reduced to what the TTL controller needs: the time of its last occurrence.
 #[derive(Clone, Debug)]
 pub struct EventSummary {
     pub metadata: ObjectMeta,
     pub last_seen: Option<Timestamp>,
 }
 
-/// A secret without what it hides, but for the tokens that sign.
+/// A Secret without its confidential data, except for bootstrap tokens that sign `cluster-info`.
 #[derive(Clone, Debug)]
 pub struct SecretSummary {
     pub metadata: ObjectMeta,
     pub type_: String,
-    /// For service accounts' tokens alone.
+    /// True if this is a service account token Secret that contains a token.
     pub has_token: bool,
-    /// The authority that such a secret names, in base64 as everything in secrets.
+    /// The base64-encoded `ca.crt` of a service account token Secret.
     pub ca_cert: Option<String>,
-    /// When a bootstrap token ends, if it does.
+    /// The expiration of a bootstrap token, if it has one.
     pub expiration: Option<Timestamp>,
-    /// Id and secret of one that signs how to find the cluster.
+    /// The ID and secret of a bootstrap token that signs `cluster-info`.
     pub signer: Option<(String, String)>,
 }
 
 impl SecretSummary {
-    /// The type of the secrets that hold tokens of service accounts.
+    /// The Secret type for service account tokens.
     pub const ACCOUNT_TOKEN: &str = "kubernetes.io/service-account-token";
 }
 

@@ -1,5 +1,5 @@
-//! What pods use, as whoever feeds the view has measured it, and what autoscalers made of it: the sizes that they
-//! recommended, and the steps that they took. A new leader begins without all of that.
+//! HPA state in the view: the latest pod metrics, and each HPA's history of recommendations and scaling events. A new
+//! leader starts without any of it.
 
 use std::collections::BTreeMap;
 
@@ -9,64 +9,64 @@ use trireme_model::aggregation::RequestError;
 use super::{Object, View};
 use crate::key::ObjectKey;
 
-/// The longest time that anything asks back for: `stabilizationWindowSeconds` goes no further.
+/// How long history is kept: the maximum `stabilizationWindowSeconds`.
 const HISTORY_RETENTION: SignedDuration = SignedDuration::from_hours(1);
 
-/// What a pod used for a while.
+/// A pod's resource usage over a sample window.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PodUsage {
-    /// The end of that while, by the node's clock.
+    /// End of the sample window, by the node's clock.
     pub until: Timestamp,
     pub window: SignedDuration,
-    /// By container and resource, in thousandths.
+    /// Usage in milli-units, by container and resource.
     pub containers: BTreeMap<String, BTreeMap<String, i64>>,
 }
 
-/// What an adapter is asked for an autoscaler's metric.
+/// A request to a metrics adapter for an HPA's custom or external metric.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct MetricQuery {
-    /// Of the API that the adapter serves.
+    /// The API group that the adapter serves.
     pub group: String,
-    /// What follows the group's version.
+    /// The URL path after the group version.
     pub path: String,
     pub query: Vec<(&'static str, String)>,
 }
 
-/// Thousandths by the names of the objects that were measured, or why there are none.
+/// A metrics adapter's response: values in milli-units by object name, or an error message.
 pub type MetricResponse = Result<Vec<(String, i64)>, RequestError>;
 
-/// Of all pods that autoscalers look at.
+/// The latest metrics for all pods that HPAs target.
 #[derive(Clone, Debug)]
 pub(crate) struct PodMetrics {
-    /// By the view's time.
+    /// When the metrics were received, in view time.
     pub at: Timestamp,
     pub pods: BTreeMap<ObjectKey, PodUsage>,
-    /// Questions that no adapter is there for are not among them.
+    /// Adapter responses. Queries for which no adapter is registered are absent.
     responses: BTreeMap<MetricQuery, MetricResponse>,
 }
 
-/// Of one autoscaler.
+/// The scaling history of one HPA.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ScalingHistory {
-    /// Sizes that were recommended, and when each was for the last time.
+    /// Recommended replica counts, each with the time of its latest recommendation.
     recommendations: BTreeMap<i32, Timestamp>,
-    /// When it scaled, and by how much.
+    /// Scaling events: the change in replicas, by time.
     scale_events: BTreeMap<Timestamp, i32>,
 }
 
 impl ScalingHistory {
-    /// Whether it is not known to have recommended anything.
+    /// Returns true if no recommendation is recorded.
     pub fn has_no_recommendations(&self) -> bool {
         self.recommendations.is_empty()
     }
 
-    /// As if this size had been recommended, too.
+    /// Returns this history with an additional recommendation.
     pub fn with_recommendation(mut self, size: i32, at: Timestamp) -> ScalingHistory {
         self.recommendations.insert(size, at);
         self
     }
 
-    /// Sizes that were recommended after `start`.
+    /// Returns the replica counts recommended after `start`.
     pub fn recommendations_after(&self, start: Timestamp) -> impl Iterator<Item = i32> + '_ {
         let recent = self
             .recommendations
@@ -75,7 +75,7 @@ impl ScalingHistory {
         recent.map(|(size, _)| *size)
     }
 
-    /// How many pods were added less those that were taken away after `start`.
+    /// Returns the net change in replicas after `start`.
     pub fn change_after(&self, start: Timestamp) -> i32 {
         let recent = self.scale_events.iter().filter(|(at, _)| **at > start);
         recent.fold(0, |sum, (_, step)| sum.saturating_add(*step))
@@ -88,7 +88,7 @@ impl ScalingHistory {
 }
 
 impl View {
-    /// Takes over what all pods of autoscalers use now; those that are left out were not measured.
+    /// Replaces the usage of all pods that HPAs target. Pods that are omitted have no metrics.
     pub fn set_pod_usage(&mut self, pods: BTreeMap<ObjectKey, PodUsage>) {
         self.metrics = Some(PodMetrics {
             at: self.now,
@@ -97,7 +97,7 @@ impl View {
         });
     }
 
-    /// Takes over what adapters have said beside it.
+    /// Adds the metrics adapters' responses to the current pod metrics.
     pub fn set_metric_responses(&mut self, responses: BTreeMap<MetricQuery, MetricResponse>) {
         if let Some(measured) = &mut self.metrics {
             measured.responses = responses;
@@ -112,10 +112,10 @@ impl View {
         self.metrics.as_ref()
     }
 
-    /// Notes the sizes that a plan for this autoscaler recommends ([`crate::Plan::recommended`]).
+    /// Records the replica counts that a plan recommended for this HPA ([`crate::Plan::recommended`]).
     pub fn record_recommendations(&mut self, autoscaler: &ObjectKey, sizes: &[i32]) {
         let now = self.now;
-        // Its last plan may come after its end.
+        // An HPA's last plan may complete after the HPA was deleted.
         let autoscalers = &self.objects.horizontal_pod_autoscalers;
         if sizes.is_empty() || !autoscalers.contains_key(autoscaler) {
             return;
@@ -134,7 +134,7 @@ impl View {
         self.scaling_histories.get(autoscaler)
     }
 
-    /// An autoscaler's steps are told by its status.
+    /// Records a scaling event from an HPA's status.
     pub(super) fn record_scale_event(&mut self, key: &ObjectKey, object: &Object) {
         let Object::HorizontalPodAutoscaler(autoscaler) = object else {
             return;
@@ -145,7 +145,7 @@ impl View {
         if let Some(at) = &status.last_scale_time {
             let step = status.desired_replicas - status.current_replicas.unwrap_or(0);
             let history = self.scaling_histories.entry(key.clone()).or_default();
-            // Later statuses tell the same time beside newer numbers.
+            // Keep the first entry, because later statuses repeat the same `lastScaleTime` with newer replica counts.
             history.scale_events.entry(at.0).or_insert(step);
         }
     }

@@ -1,5 +1,5 @@
-//! What the pods on each node ask for, summed as pods come and go, so that the scheduler never
-//! walks over pods; and which nodes hold which image.
+//! Per-node resource accounting. Pod requests are summed incrementally, so that the scheduler never iterates over pods.
+//! Also tracks which nodes have each image.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,12 +14,12 @@ use super::index::{is_finished, node_of};
 use crate::key::ObjectKey;
 use crate::scheduler::whole_image_name;
 
-/// What a container without a request counts as when nodes are scored, as in kube-scheduler:
-/// otherwise a node could be filled with pods that ask for nothing.
+/// CPU request assumed for scoring when a container has none, as in kube-scheduler. Otherwise pods without requests
+/// could pile up on one node.
 const DEFAULT_CPU_MILLI: i64 = 100;
 const DEFAULT_MEMORY_BYTES: i64 = 200 * 1024 * 1024;
 
-/// Amounts of the resources a node can run out of.
+/// Amounts of a node's schedulable resources.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Resources {
     pub cpu_milli: i64,
@@ -31,7 +31,7 @@ pub struct Resources {
 }
 
 fn amount(raw: &RawQuantity, milli: bool) -> i64 {
-    // What the API let through parses; anything else asks for nothing.
+    // The API server has validated the quantity. Treat an unparsable one as zero.
     let Ok(quantity) = Quantity::parse(&raw.0) else {
         return 0;
     };
@@ -103,15 +103,15 @@ impl Resources {
     }
 }
 
-/// A port a pod takes on its node: protocol, address and number.
+/// A host port: protocol, host IP and port number.
 pub type HostPort = (String, String, i32);
 
-/// What one pod asks of a node.
+/// The resources and host ports that a pod needs on a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PodDemand {
-    /// Requests; `pods` is 1.
+    /// The pod's effective requests, with `pods` set to 1.
     pub requests: Resources,
-    /// Requests with defaults for containers that name none: only for scoring.
+    /// The CPU request with defaults for containers that have none. Used only for scoring.
     pub scored_cpu_milli: i64,
     pub scored_memory_bytes: i64,
     pub host_ports: Vec<HostPort>,
@@ -133,9 +133,9 @@ fn with_defaults(container: &Container, mut requests: Resources) -> Resources {
 }
 
 impl PodDemand {
-    /// As Kubernetes counts: the sum of the containers, or what the largest init container needs
-    /// beside the sidecars started before it, whichever is more, plus overhead. While a pod is
-    /// resized, each counts with the most of what it wants and has.
+    /// Computes a pod's effective requests as Kubernetes does: the larger of the sum of its containers and the largest
+    /// init container plus the sidecars started before it, plus overhead. During an in-place resize, each container
+    /// counts with the larger of its desired and allocated requests.
     pub fn of(pod: &Pod) -> PodDemand {
         let Some(spec) = pod.spec.as_ref() else {
             return PodDemand::default();
@@ -211,13 +211,13 @@ impl PodDemand {
     }
 }
 
-/// The sum over the unfinished pods of a node.
+/// The total requests of a node's unfinished pods.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeUsage {
     pub requested: Resources,
     pub scored_cpu_milli: i64,
     pub scored_memory_bytes: i64,
-    /// How many pods hold each port (more than one only if something bypassed the scheduler).
+    /// Number of pods that use each host port. It exceeds 1 only if a pod bypassed the scheduler.
     pub host_ports: BTreeMap<HostPort, u32>,
 }
 
@@ -246,7 +246,7 @@ impl NodeUsage {
     }
 }
 
-/// How large an image is, and the nodes that hold it.
+/// An image's size and the nodes that have it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ImageSpread {
     pub size_bytes: i64,
@@ -257,9 +257,9 @@ pub(crate) struct ImageSpread {
 pub(crate) struct Usage {
     pub nodes: BTreeMap<String, NodeUsage>,
     pub allocatable: BTreeMap<String, Resources>,
-    /// By their whole names.
+    /// Images by their normalized name.
     pub images: BTreeMap<String, ImageSpread>,
-    /// The demand of every pod that waits or runs, so that it is parsed once.
+    /// The parsed requests of every pending or running pod, cached so that they are parsed only once.
     pub demands: BTreeMap<ObjectKey, PodDemand>,
 }
 

@@ -1,4 +1,4 @@
-//! Addresses of LoadBalancer services.
+//! Tests for the IPs of `LoadBalancer` Services.
 
 use serde_json::{Value, json};
 use trireme_model::kinds;
@@ -74,7 +74,7 @@ fn port_conflict_blocks_newer_service_until_port_is_freed() {
     let mut world = World::new(2);
     let node = node("a", "192.168.7.9", "True");
     world.create(kinds::NODE, node).unwrap();
-    // The younger one comes first by name.
+    // The newer Service sorts first by name, but the older one must keep the port.
     world
         .create(kinds::SERVICE, service("old", "LoadBalancer"))
         .unwrap();
@@ -119,7 +119,7 @@ fn new_pool_serves_only_pending_services() {
     }
     assert_eq!(addresses(&world, "old"), ["192.168.7.9"]);
     assert!(addresses(&world, "new").is_empty());
-    // The node's own address is nobody else's, though the range has it.
+    // The node's own IP is not allocated, although it is in the pool's range.
     let range = pool("192.168.7.9-192.168.7.10");
     world.create(kinds::IP_ADDRESS_POOL, range).unwrap();
     world.settle();
@@ -128,7 +128,7 @@ fn new_pool_serves_only_pending_services() {
     assert!(world.has_event("IPAllocated", "Assigned 192.168.7.10 from address pool lan"));
     world.assert_fixpoint();
 
-    // Without the pool all is as before: the port is taken.
+    // After the pool is deleted, the port conflict applies again.
     let key = trireme_controllers::ObjectKey::new("default", "lan");
     world
         .delete(kinds::IP_ADDRESS_POOL, key, None, "Background")

@@ -1,4 +1,4 @@
-//! Budgets in shares: whose size they are shares of.
+//! Tests for how a PodDisruptionBudget determines the expected pod count.
 
 use std::sync::Arc;
 
@@ -39,7 +39,7 @@ fn owned(name: &str, api_version: &str, kind: &str, owner: &str) -> Value {
     pod
 }
 
-/// The status that the view's only budget gets.
+/// Adds a PDB with this `maxUnavailable`, reconciles it and returns its status.
 fn status(view: &mut View, amount: Value) -> Value {
     let mut budget = json!({
         "apiVersion": "policy/v1", "kind": "PodDisruptionBudget",
@@ -74,7 +74,7 @@ fn expected_pods_come_from_scale_subresource() {
         "spec": {"replicas": 4},
     });
     view.update(rollout, Change::Upsert(object)).unwrap();
-    // Half of four may be gone, and one is already.
+    // 50% of four pods may be unavailable, and one is already missing.
     let status = status(&mut view, json!("50%"));
     assert_eq!(status["expectedPods"], 4);
     assert_eq!(status["desiredHealthy"], 2);

@@ -1,4 +1,4 @@
-//! Which devices claims get, and where their pods go.
+//! Tests for DRA device allocation and the scheduling of pods with ResourceClaims.
 
 use jiff::SignedDuration;
 use serde_json::{Value, json};
@@ -25,7 +25,7 @@ fn pod_spec(more: &str) -> Value {
     patch::merge(&yaml("{containers: [{name: main, image: x}]}"), &yaml(more)).unwrap()
 }
 
-/// The nodes `a` and `b`, and the class `any`.
+/// A test cluster with the nodes `a` and `b`, and the DeviceClass `any`.
 struct Fixture(World);
 
 impl Fixture {
@@ -45,7 +45,7 @@ impl Fixture {
         self.0.settle();
     }
 
-    /// Of the pool and the node that its name begins with.
+    /// Creates a ResourceSlice. The first letter of `name` is its pool and its node.
     fn slice(&mut self, name: &str, more: &str) {
         let node = &name[..1];
         let spec = json!({"driver": "x.io", "nodeName": node, "pool": {"name": node, "resourceSliceCount": 1}});
@@ -62,7 +62,7 @@ impl Fixture {
         self.create(kinds::POD, name, spec);
     }
 
-    /// Makes a claim and a pod of one name; answers as [`Fixture::outcome`].
+    /// Creates a ResourceClaim and a pod with the same name, and returns their [`Fixture::outcome`].
     fn claim(&mut self, name: &str, devices: &str) -> String {
         self.create(
             kinds::RESOURCE_CLAIM,
@@ -89,7 +89,7 @@ impl Fixture {
         self.field(kinds::POD, pod, "/spec/nodeName")
     }
 
-    /// The pod's node and devices, or what an explanation has against node `a`.
+    /// Returns the pod's node and devices or, if it is pending, the reason that node `a` was rejected.
     fn outcome(&self, name: &str) -> String {
         if let Some(node) = self.node(name).as_str() {
             let allocation = self.allocation(name);
@@ -133,7 +133,7 @@ impl Fixture {
     }
 }
 
-/// Devices `d0`, `d1`, … with these values of the attribute `n`.
+/// Returns a slice spec with devices `d0`, `d1` and so on, which have these values for the attribute `n`.
 fn numbered(values: impl IntoIterator<Item = i64>) -> String {
     let device = |(index, n)| json!({"name": format!("d{index}"), "attributes": {"n": {"int": n}}});
     json!({"devices": values.into_iter().enumerate().map(device).collect::<Value>()}).to_string()

@@ -1,4 +1,4 @@
-//! EndpointSlices and Endpoints follow the pods' conditions.
+//! Tests that EndpointSlices and Endpoints track pod conditions.
 
 use std::collections::BTreeSet;
 
@@ -85,7 +85,7 @@ fn slices_report_ready_serving_and_terminating() {
     assert_eq!(at(list, "/subsets/0/ports/0/port"), 8080);
     world.assert_fixpoint();
 
-    // A pod whose node can not confirm its deletion still serves, but takes nothing new.
+    // A terminating pod whose node cannot confirm the deletion is still serving, but not ready.
     world.alive.clear();
     let name = at(&all[0], "/targetRef/name").as_str().unwrap().to_owned();
     world
@@ -240,7 +240,7 @@ fn endpoints_get_topology_hints() {
         json!({"forNodes": [{"name": "n1"}], "forZones": zone})
     );
     assert_eq!(prefer(Value::Null), Value::Null);
-    // In proportion to the zones' processors: there have to be several.
+    // Hints in proportion to zone CPU require more than one zone.
     world.edit(kinds::SERVICE, "web", |it| {
         it["metadata"]["annotations"] = json!({"service.kubernetes.io/topology-mode": "Auto"});
     });
@@ -298,7 +298,7 @@ fn selectorless_service_endpoints_are_kept_and_mirrored() {
     world.settle();
     let own = world.get(kinds::ENDPOINTS, "default", "own").unwrap();
     assert_eq!(at(own, "/subsets/0/addresses/0/ip"), "192.0.2.1");
-    // They are mirrored into a slice, for those who read slices only.
+    // The Endpoints are mirrored into an EndpointSlice, for clients that read only slices.
     let mirror = |world: &World| {
         world
             .get(kinds::ENDPOINT_SLICE, "default", "own-mirror-0-ipv4")

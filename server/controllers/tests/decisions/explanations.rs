@@ -1,4 +1,4 @@
-//! What is said about pods, as they are and as they would be.
+//! Tests for scheduling explanations and what-if simulation.
 
 use serde_json::{Value, json};
 use trireme_controllers::scheduler::{self, Explanation, Outcome};
@@ -12,7 +12,7 @@ fn explain(view: &View, pod: &str) -> Explanation {
     scheduler::explain(view, &ObjectKey::new("default", pod)).unwrap()
 }
 
-/// Each refusing node with all that it says.
+/// Returns one line for each rejected node, with all its reasons.
 fn rejections(explanation: &Explanation) -> Vec<String> {
     let rejected = explanation.nodes.iter().filter(|it| !it.reasons.is_empty());
     rejected
@@ -52,7 +52,7 @@ fn an_explanation_gives_every_node_its_reason_or_score() {
         let scores = &explanation.nodes[node].scores;
         scores.iter().find(|it| it.plugin == plugin).unwrap().score
     };
-    // (2 - 1) / 2 of the cpu and (4 - 1) / 4 of the memory are left on a.
+    // Node `a` would have (2 - 1) / 2 of its CPU and (4 - 1) / 4 of its memory free.
     assert_eq!(score(0, "NodeResourcesFit"), (50 + 75) / 2);
     assert_eq!(score(1, "NodeResourcesFit"), 25, "(0 + 50) / 2");
     let reason = &explanation.nodes[2].reasons[0];
@@ -93,7 +93,7 @@ fn every_reason_has_its_amounts_labels_and_names() {
 
 #[test]
 fn explanation_matches_scheduler_plan() {
-    // One that matters more takes the room that a younger one sees today.
+    // A higher-priority pod takes capacity that currently looks free to the pods behind it.
     let mut important = pod("important", requesting("2", "1Gi"));
     important["spec"]["priority"] = json!(10);
     let cluster = view(

@@ -1,4 +1,4 @@
-//! Pods of a group get nodes together, or wait together.
+//! Tests for gang scheduling.
 
 use serde_json::{Value, json};
 use trireme_controllers::{Action, Change, ObjectKey, Plan, View, scheduler};
@@ -37,7 +37,7 @@ fn nodes(names: &[&str]) -> Vec<Value> {
     names.iter().map(|name| node(name, json!({}))).collect()
 }
 
-/// Why pods wait, each with the node where room is made for it.
+/// Returns the message and the nominated node of each unschedulable pod.
 fn unschedulable(plan: &Plan) -> Vec<(String, Option<String>)> {
     let intents = plan.intents.iter();
     intents
@@ -75,7 +75,7 @@ fn gang_is_scheduled_all_or_nothing() {
     let message = "PodGroup default/train requires 4 pods, but only 3 fit. For the next pod, 0/2 nodes are available: 2 \
          Insufficient cpu.";
     assert_eq!(unschedulable(&plan), vec![(message.to_owned(), None); 4]);
-    // It holds no room meanwhile.
+    // A pending gang holds no resources.
     let small = pod("small", requesting("1", "1Mi"));
     add(&mut cluster, kinds::POD, small);
     let bound = bindings(&scheduler::plan(&cluster, 1));
@@ -109,7 +109,7 @@ fn incomplete_gang_reports_what_is_missing() {
         "PodGroup default/train requires 3 pods, but has only 2"
     );
     assert_eq!(help, ["PodGroup default/train needs 1 more member pod(s)"]);
-    // One of scheduler plugins can ask for room in the whole cluster.
+    // A coscheduling PodGroup can require free resources in the cluster as a whole.
     let mut plugin = group("plugin", 0);
     plugin["spec"] = json!({"minMember": 2, "minResources": {"cpu": "9"}});
     let kind = kinds::COSCHEDULING_POD_GROUP;
@@ -199,7 +199,7 @@ fn two_gangs_do_not_deadlock() {
         let first = on_nodes(&world);
         assert_eq!(first.len(), 3, "{first:?}");
         assert!(first.iter().all(|name| name[..3] == first[0][..3]));
-        // The other has its turn when the first is done.
+        // The second gang is scheduled once the first is deleted.
         for name in &first {
             let key = ObjectKey::new("default", name.clone());
             world.delete(kinds::POD, key, None, "Background").unwrap();

@@ -1,11 +1,11 @@
-//! Jobs on nodes that are lost.
+//! Tests for Jobs whose pods are on lost nodes.
 
 use serde_json::{Value, json};
 use trireme_controllers::ObjectKey;
 use trireme_model::{kinds, meta};
 use trireme_reference_model::cluster::{Machines, World, at};
 
-/// A Job with a pod that runs for ever, and the node that this is on.
+/// Creates a Job with one pod that runs forever. Returns the cluster and the pod's node.
 fn job(seed: u64, spec: Value) -> (World, String) {
     let mut world = World::new(seed);
     world.validates = true;
@@ -39,7 +39,8 @@ fn failed(world: &World) -> Value {
     at(job, "/status/failed")
 }
 
-/// No node will ever say that its pod has ended, and its Job waits for just that.
+/// A deleted node never reports that its pod terminated, but with `podReplacementPolicy: Failed` the Job waits for
+/// that.
 #[test]
 fn pod_on_deleted_node_is_marked_failed() {
     let (mut world, node) = job(1, json!({"podReplacementPolicy": "Failed"}));
@@ -52,7 +53,7 @@ fn pod_on_deleted_node_is_marked_failed() {
     assert_eq!(failed(&world), 1);
 }
 
-/// A pod that is taken from a silent node says why, so that its Job need not count it.
+/// A pod evicted from an unreachable node gets `DisruptionTarget`, so the pod failure policy can ignore it.
 #[test]
 fn pod_failure_policy_can_ignore_node_loss() {
     let ignores = json!({"backoffLimit": 0, "podFailurePolicy": {"rules": [
@@ -60,7 +61,7 @@ fn pod_failure_policy_can_ignore_node_loss() {
     let (mut world, node) = job(2, ignores);
     world.partition(&node);
     world.run_for(30, |_| {});
-    // It may still run there.
+    // No replacement yet, because the pod may still be running on that node.
     assert!(world.active_pods().is_empty());
     world.reconnect(&node);
     world.run_for(60, |_| {});

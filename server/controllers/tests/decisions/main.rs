@@ -1,5 +1,5 @@
-//! The decisions against a small model of the API: controllers and scheduler run to a fixpoint, with
-//! stale views, half-executed plans and restarts in between.
+//! Tests of the controllers and the scheduler against a small model of the API server. They run to a fixpoint, with
+//! stale views, partially executed plans and restarts along the way.
 
 mod addresses;
 mod budgets;

@@ -1,4 +1,4 @@
-//! Node loss and return, evictions, ranges of addresses, garbage on absent nodes.
+//! Tests for node loss and recovery, evictions, pod CIDR allocation and pod garbage collection.
 
 use jiff::SignedDuration;
 use serde_json::{Value, json};
@@ -75,7 +75,7 @@ fn unreachable_node_is_tainted_and_its_pods_replaced() {
     assert_eq!(pods_on(&world, "n2"), 0);
     assert_eq!(world.ready_pods(), 4);
     world.assert_fixpoint();
-    // It comes back: everything is taken back, and what it still ran can go.
+    // When the node recovers, its taints are removed and its evicted pods finish terminating.
     world.alive.insert("n2".to_owned());
     world.advance(SignedDuration::from_secs(2));
     assert_eq!(ready_status(&world, "n2"), "True");
@@ -103,7 +103,7 @@ fn full_disruption_evicts_nothing() {
             ["node.kubernetes.io/unreachable:NoSchedule"]
         );
     }
-    // One returns: now the others are lost for certain.
+    // Once one node recovers, the others are known to be unreachable and are evicted.
     world.alive.insert("n1".to_owned());
     world.advance(SignedDuration::from_secs(15));
     assert_eq!(pods_on(&world, "n2") + pods_on(&world, "n3"), 0);

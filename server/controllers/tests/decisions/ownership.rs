@@ -1,4 +1,4 @@
-//! Garbage collection, namespaces and what each of them starts with, events' lifetime.
+//! Tests for garbage collection, the namespace lifecycle and Event expiry.
 
 use jiff::SignedDuration;
 use serde_json::{Value, json};
@@ -66,7 +66,7 @@ fn orphan_deletion_keeps_dependents() {
     assert_eq!(at(sets[0], "/metadata/ownerReferences"), Value::Null);
     assert_eq!(world.ready_pods(), 2);
     world.assert_fixpoint();
-    // A Deployment of the same selector and template takes them over without a new pod.
+    // A Deployment with the same selector and template adopts the orphans without creating a pod.
     let names = |world: &World| -> Vec<Value> {
         world
             .active_pods()

@@ -1,4 +1,4 @@
-//! Pods that matter more get room from those that matter less.
+//! Tests for pod priority and preemption.
 
 use jiff::SignedDuration;
 use serde_json::{Value, json};
@@ -22,7 +22,7 @@ fn waiting(name: &str, cpu: &str, priority: i32) -> Value {
     pod(name, spec)
 }
 
-/// Who is told to go, and which node waits for whom.
+/// Returns the names of the victims and of the nominated nodes.
 fn preempted(plan: &Plan) -> (Vec<String>, Vec<String>) {
     let (mut victims, mut nominated) = (Vec::new(), Vec::new());
     for intent in &plan.intents {
@@ -115,7 +115,7 @@ fn preemption_resolves_anti_affinity() {
     let pods = [near(), vec![shy]].concat();
     let plan = scheduler::plan(&view(two_nodes(), pods), 7);
     assert_eq!(preempted(&plan), expected);
-    // The same where it is the others that keep their distance.
+    // The result is the same if the existing pods have the anti-affinity.
     let keep_away = near().into_iter().map(|mut pod| {
         if pod["metadata"]["labels"]["app"] == "loud" {
             pod["spec"]["affinity"] = apart.clone();
@@ -134,7 +134,7 @@ fn preemption_resolves_topology_skew() {
         "whenUnsatisfiable": "DoNotSchedule", "labelSelector": {"matchLabels": {"app": "web"}}}]);
     let pods = vec![
         on("a1", "a", "100m", 3),
-        // There is no room on b, and nobody who would make some.
+        // Node `b` is full and has no lower-priority pods.
         on("b1", "b", "2", 20),
         on("a2", "a", "100m", 1),
         even,
@@ -158,7 +158,7 @@ fn freed_resources_are_reserved_for_nominated_pod() {
     ];
     let mut view: View = view(vec![node("a", json!({}))], pods);
     let plan = scheduler::plan(&view, 7);
-    // Nobody else has to go.
+    // The terminating pod frees enough, so there are no new victims.
     assert_eq!(preempted(&plan), (vec![], vec!["a".to_owned()]));
     let key = trireme_controllers::ObjectKey::new("default", "a1");
     view.update(kinds::POD, Change::Delete(key)).unwrap();

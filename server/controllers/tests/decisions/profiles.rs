@@ -1,4 +1,4 @@
-//! Several schedulers: each pod is placed as the one chooses that it asks for.
+//! Tests for scheduler profiles: each pod is scheduled by the profile that it names.
 
 use serde_json::{Value, json};
 use trireme_controllers::{Action, Change, ObjectKey, View, scheduler};
@@ -7,7 +7,7 @@ use trireme_model::scheduler::{CONFIG_MAP, CONFIG_NAMESPACE};
 
 use crate::scheduling::{bindings, node, placed, pod, requesting, view};
 
-/// Tells the cluster of its schedulers.
+/// Adds the scheduler ConfigMap with these profiles.
 fn configure(view: &mut View, profiles: &str) {
     let file = format!(
         "apiVersion: kubescheduler.config.k8s.io/v1\nkind: KubeSchedulerConfiguration\nprofiles:\n{profiles}"
@@ -29,7 +29,7 @@ fn of(scheduler: &str, name: &str, spec: Value) -> Value {
     pod
 }
 
-/// The message of the only pod that waits.
+/// Returns the condition message of the only pending pod.
 fn failure_message(view: &View) -> String {
     let plan = scheduler::plan(view, 1);
     assert_eq!(plan.intents.len(), 1, "{plan:?}");
@@ -59,7 +59,7 @@ fn each_profile_has_its_own_scoring_strategy() {
         pods.sort();
         pods
     };
-    // Nobody knows the one: its pod is left alone, without a word.
+    // The profile `packed` does not exist yet, so its pod is ignored without an event or condition.
     assert_eq!(
         placements(&cluster),
         [("wide".to_owned(), "empty".to_owned())]
@@ -90,7 +90,7 @@ fn each_profile_has_its_own_scoring_strategy() {
             .iter()
             .any(|it| it.plugin == "NodeResourcesBalancedAllocation")
     );
-    // With the pod, 1.5 of 2 cores and 3 of 4 GiB are taken.
+    // Including the pod, 1.5 of 2 CPUs and 3 of 4 GiB are requested.
     let fit = scores.iter().find(|it| it.plugin == "NodeResourcesFit");
     assert_eq!(fit.unwrap().score, 75);
 }
@@ -161,7 +161,7 @@ fn profile_adds_node_affinity_and_default_spread() {
       defaultConstraints: [{maxSkew: 1, topologyKey: zone, whenUnsatisfiable: DoNotSchedule}]
 ",
     );
-    // Zone c counts, and stays empty: nowhere can there be two.
+    // Zone `c` is eligible and stays empty, so no zone may have two pods.
     let plan = scheduler::plan(&cluster, 1);
     assert_eq!(bindings(&plan), [("one".to_owned(), "b".to_owned())]);
     let message = plan.intents.iter().find_map(|it| {

@@ -1,4 +1,4 @@
-//! ReplicaSets: never more pods than asked for, adoption and release, the choice of what to delete.
+//! Tests for ReplicaSets: the replica limit, adoption and release, and the scale-down order.
 
 use proptest::prelude::*;
 use serde_json::{Value, json};
@@ -46,7 +46,7 @@ fn pods_are_adopted_and_released() {
     let stray = world.get(kinds::POD, "default", "stray").unwrap();
     assert_eq!(at(stray, "/metadata/ownerReferences/0/name"), "web");
     assert_eq!(at(stray, "/metadata/ownerReferences/0/controller"), true);
-    // A changed label takes a pod out of the set, which replaces it and lets it live.
+    // Changing a pod's label releases it. The ReplicaSet creates a replacement and the pod keeps running.
     world.edit(kinds::POD, "stray", |it| {
         it["metadata"]["labels"]["app"] = json!("debug")
     });
@@ -66,7 +66,7 @@ fn excess_pods_are_deleted_in_kubernetes_order() {
         .create(kinds::REPLICA_SET, replica_set("web", 3))
         .unwrap();
     world.settle();
-    // The node is gone for new pods: the fourth stays pending and is the first to go.
+    // The node is cordoned, so the fourth pod stays pending and is deleted first.
     world.edit(kinds::NODE, "n1", |it| {
         it["spec"]["unschedulable"] = json!(true)
     });
@@ -107,7 +107,7 @@ fn a_pod_that_is_being_deleted_is_replaced_at_once() {
         .create(kinds::REPLICA_SET, replica_set("web", 1))
         .unwrap();
     world.settle();
-    // Its node can not confirm the deletion any more.
+    // The pod's node is unreachable and cannot confirm the deletion.
     world.alive.clear();
     let name = world.active_pods()[0]["metadata"]["name"]
         .as_str()
@@ -126,7 +126,7 @@ fn a_pod_that_is_being_deleted_is_replaced_at_once() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 60, ..ProptestConfig::default() })]
 
-    /// Whatever the view has missed and whenever the leader changes, there is never a pod too many.
+    /// The number of active pods never exceeds `replicas`, despite stale views and leader changes.
     #[test]
     fn active_pods_never_exceed_replicas(
         seed in any::<u64>(),

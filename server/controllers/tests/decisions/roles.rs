@@ -1,4 +1,4 @@
-//! Aggregated cluster roles.
+//! Tests for ClusterRole aggregation.
 
 use serde_json::{Value, json};
 use trireme_controllers::ObjectKey;
@@ -41,7 +41,7 @@ fn aggregated_role_has_exactly_the_selected_rules() {
             "all",
             json!([{"matchLabels": {"more": "yes"}}, {"matchLabels": {"to": "all"}}]),
         ),
-        // Of one that is itself aggregated.
+        // This role later selects one that is itself aggregated.
         aggregated_role(
             "beyond",
             json!([{"matchExpressions": [{"key": "to", "operator": "In", "values": ["none", "up"]}]}]),
@@ -53,7 +53,7 @@ fn aggregated_role_has_exactly_the_selected_rules() {
     assert_eq!(resources(&world, "all"), ["pods", "nodes", "secrets"]);
     assert_eq!(resources(&world, "beyond"), ["events"]);
 
-    // Labels decide, also when they change; so do the sources' rules.
+    // Changes to the labels or rules of the source roles are applied.
     world.edit(kinds::CLUSTER_ROLE, "all", |role| {
         role["metadata"]["labels"] = json!({"to": "up"});
     });

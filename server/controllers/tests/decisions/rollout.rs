@@ -1,4 +1,4 @@
-//! Deployments: convergence, bounds at every step, rollback, history, pause, resize, deadline.
+//! Tests for Deployments: convergence, rollout limits, rollback, history, pausing, scaling and the progress deadline.
 
 use jiff::SignedDuration;
 use proptest::prelude::*;
@@ -155,7 +155,8 @@ fn history_beyond_the_limit_is_deleted() {
     world.assert_fixpoint();
 }
 
-/// What new pods have to prove is not asked of the old ones, which would be taken for unavailable and go first.
+/// Raising `minReadySeconds` must not apply to the old pods, which would otherwise count as unavailable and be deleted
+/// first.
 #[test]
 fn old_pods_stay_until_new_ones_pass_min_ready_seconds() {
     let mut world = world(11);
@@ -239,7 +240,7 @@ fn scaling_during_rollout_is_proportional() {
         it["spec"]["replicas"] = json!(20)
     });
     world.settle();
-    // 23 pods at most, shared as 8 to 5 were.
+    // At most 23 pods, in the previous ratio of 8 to 5.
     assert_eq!(sizes(&world), [9, 14]);
     world.pods_get_ready = true;
     world.settle();
@@ -288,7 +289,7 @@ fn a_name_taken_by_another_template_is_counted_as_a_collision() {
     world.assert_fixpoint();
 }
 
-/// At one moment.
+/// Asserts that the rollout is currently within its limits.
 fn check_bounds(world: &World, replicas: i64, surge: i64, unavailable: i64) {
     let bounds = Bounds {
         replicas,
@@ -301,8 +302,8 @@ fn check_bounds(world: &World, replicas: i64, surge: i64, unavailable: i64) {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 60, ..ProptestConfig::default() })]
 
-    /// With lagging views, refused writes and new leaders in the middle of plans, a rollout of
-    /// healthy pods stays within its bounds at every step, converges, and then writes nothing.
+    /// Despite stale views, rejected writes and leader changes in the middle of a plan, a rollout of healthy pods stays
+    /// within its limits at every step, converges, and then stops writing.
     #[test]
     fn rollouts_stay_within_bounds(
         seed in any::<u64>(),
@@ -320,7 +321,7 @@ proptest! {
         let unavailable = unavailable.min(replicas);
         for version in 0..versions {
             set_image(&mut world, &format!("web:v{version}"));
-            // The next version arrives while this one still rolls, now and then with a new leader.
+            // The next version arrives while this one is still rolling out, sometimes with a leader change.
             let steps = world.random(200);
             for _ in 0..steps {
                 world.step();

@@ -1,4 +1,4 @@
-//! The scenarios that lie beside the controllers.
+//! Runs the `.scenarios` files that are stored next to the controllers.
 
 use std::path::{Path, PathBuf};
 
@@ -16,7 +16,7 @@ fn files() -> Vec<PathBuf> {
     files
 }
 
-/// With `UPDATE=1` in the environment what came out is written down, for a person to read in the diff.
+/// With `UPDATE=1` in the environment, the actual output is written back to the files for review in the diff.
 #[test]
 fn controller_writes_match_scenarios() {
     for file in files() {

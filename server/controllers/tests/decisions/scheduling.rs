@@ -1,4 +1,4 @@
-//! The scheduler: its words, its choices, and that it never overcommits.
+//! Tests for the scheduler: its messages, its placement decisions, and that it never overcommits a node.
 
 use std::collections::BTreeMap;
 
@@ -71,7 +71,7 @@ pub fn bindings(plan: &Plan) -> Vec<(String, String)> {
         .collect()
 }
 
-/// The message of the only pod's condition, which is the event's, too.
+/// Returns the only pending pod's condition message, and asserts that its event has the same message.
 fn failure_message(view: &View) -> String {
     let plan = scheduler::plan(view, 7);
     assert_eq!(plan.intents.len(), 1, "{plan:?}");
@@ -426,7 +426,7 @@ fn assumed_pods_hold_resources_until_confirmed_or_forgotten() {
         )
         .unwrap();
     assert!(failure_message(&cluster).contains("1 Insufficient cpu"));
-    // A change of the pod from before the binding does not undo the assumption.
+    // A pod update from before the binding does not undo the assumption.
     cluster
         .update(
             kinds::POD,
@@ -434,7 +434,7 @@ fn assumed_pods_hold_resources_until_confirmed_or_forgotten() {
         )
         .unwrap();
     assert!(failure_message(&cluster).contains("1 Insufficient cpu"));
-    // After a refusal the room is free again; the pod itself waits a little longer each time.
+    // After a failed binding, the resources are free again and the pod backs off exponentially.
     cluster.forget_assumed(&key);
     assert_eq!(
         bindings(&scheduler::plan(&cluster, 1)),
@@ -462,7 +462,7 @@ fn assumed_pods_hold_resources_until_confirmed_or_forgotten() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 60, ..ProptestConfig::default() })]
 
-    /// Whatever the view has missed, no node is given more than it has and no pod two nodes.
+    /// Despite stale views, no node is overcommitted and no pod is bound twice.
     #[test]
     fn nothing_is_overcommitted(
         seed in any::<u64>(),

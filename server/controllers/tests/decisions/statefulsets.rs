@@ -1,4 +1,4 @@
-//! StatefulSets whose claims go while they are needed, and whose pods do not begin with zero.
+//! Tests for StatefulSets whose PVCs are deleted while in use, or whose ordinals do not start at zero.
 
 use serde_json::{Value, json};
 use trireme_controllers::ObjectKey;
@@ -49,7 +49,7 @@ fn ready(world: &World, name: &str) -> bool {
     world.get(kinds::POD, "default", name).is_some_and(is_ready)
 }
 
-/// A pod that was made beside a claim on its way out would wait for that claim for ever.
+/// A pod created while its PVC is terminating would wait for that PVC forever.
 #[test]
 fn replacement_pod_waits_for_terminating_pvc() {
     let claims = kinds::PERSISTENT_VOLUME_CLAIM;
@@ -97,7 +97,7 @@ fn pvc_deleted_while_pod_is_pending_is_recreated() {
     world.assert_fixpoint();
 }
 
-/// As Kubernetes counts it: so many pods are kept, whatever their numbers.
+/// As in Kubernetes, the partition is the number of pods to keep, regardless of the start ordinal.
 #[test]
 fn partition_is_relative_to_start_ordinal() {
     let mut world = world(2);

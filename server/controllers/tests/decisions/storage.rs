@@ -1,4 +1,4 @@
-//! Pods with claims: where they may go, what is made for them on the way, and what they say while they wait.
+//! Tests for pods with PVCs: volume-aware scheduling, provisioning, attachment and the messages of pending pods.
 
 use serde_json::{Value, json};
 use trireme_controllers::ObjectKey;
@@ -27,7 +27,7 @@ fn disk(name: &str, class: &str, node: &str, size: &str) -> Value {
 }
 
 fn pod(name: &str, claims: &[&str], cpu: &str) -> Value {
-    // Each is mounted twice, which is as once.
+    // Mount each PVC twice, which must behave like mounting it once.
     let volumes: Vec<Value> = ["a", "b"]
         .iter()
         .flat_map(|time| {
@@ -62,7 +62,7 @@ fn world(seed: u64, nodes: &[&str]) -> World {
     world
 }
 
-/// The node of a pod; what its condition says where it has none.
+/// Returns the pod's node, or its condition message if it is not scheduled.
 fn node_or_message(world: &World, name: &str) -> Result<String, String> {
     let pod = world.get(kinds::POD, "default", name).unwrap();
     if let Some(node) = at(pod, "/spec/nodeName").as_str() {
@@ -79,7 +79,8 @@ fn unschedulable(nodes: usize, reason: &str) -> Result<String, String> {
     ))
 }
 
-/// Pods are made again, leaders die, watches lag: a claim has one volume, and its pods go there.
+/// Despite recreated pods, leader failures and watch lag, each PVC gets exactly one PV and its pods run on that PV's
+/// node.
 #[test]
 fn recreated_pods_return_to_their_volumes() {
     for seed in 0..40 {
@@ -139,7 +140,7 @@ fn released_volume_is_deleted_after_node_removes_directory() {
         world.create(kinds::POD, pod("db", &["data"], "1")).unwrap();
         world.settle();
         let node = node_or_message(&world, "db").unwrap();
-        // Its node is away for now.
+        // The volume's node is temporarily unreachable.
         world.alive.remove(&node);
         let key = ObjectKey::new("default", "data");
         let gone = world.delete(
@@ -192,7 +193,7 @@ fn pod_condition_reports_pvc_problems() {
     let immediate = "pod has unbound immediate PersistentVolumeClaims";
     assert_eq!(node_or_message(&world, "p"), unschedulable(2, immediate));
 
-    // No directory can be shared by nodes, and nobody makes disks.
+    // Local-path volumes cannot be shared between nodes, and the class `disks` has no provisioner.
     let shared = claim("shared", "local-path", &["ReadWriteMany"]);
     let by_hand = claim("by-hand", "disks", &["ReadWriteOnce"]);
     for (name, claim) in [("shared", shared), ("by-hand", by_hand)] {
@@ -208,7 +209,7 @@ fn pod_condition_reports_pvc_problems() {
          ReadWriteOnce and ReadWriteOncePod"
     ));
 
-    // The pod goes where the smallest disk is that does.
+    // The pod gets the smallest matching PV on the node that is chosen.
     for (name, node, size) in [("large", "a", "9Gi"), ("small", "b", "1Gi")] {
         let disk = disk(name, "disks", node, size);
         world.create(kinds::PERSISTENT_VOLUME, disk).unwrap();
@@ -293,7 +294,7 @@ fn a_claim_without_a_class_gets_the_default_as_soon_as_there_is_one() {
     ));
 }
 
-/// The one disk of the test: on one node at a time, and there as long as its pod runs.
+/// Asserts that the test's only volume is attached to at most one node, and to the node of any running pod.
 fn assert_safely_attached(world: &World) {
     let attachments = world.all(kinds::VOLUME_ATTACHMENT).into_iter();
     let attached: Vec<Value> = attachments
@@ -313,7 +314,7 @@ fn assert_safely_attached(world: &World) {
     }
 }
 
-/// Drivers, nodes and leaders do their part in any order, and leaders die in the middle.
+/// Drivers, nodes and the leader act in any order, and the leader fails in between.
 #[test]
 fn volume_follows_pods_and_is_never_detached_in_use() {
     for seed in 0..40 {
@@ -327,7 +328,7 @@ fn volume_follows_pods_and_is_never_detached_in_use() {
         data["spec"]["volumeName"] = "disk".into();
         world.create(kinds::PERSISTENT_VOLUME_CLAIM, data).unwrap();
         for (round, node) in ["a", "b", "c", "a"].into_iter().enumerate() {
-            // Its successor is there before it has gone.
+            // The next pod is created before the previous one is deleted.
             let mut next = pod(&format!("p{round}"), &["data"], "1");
             next["spec"]["nodeSelector"] = json!({"kubernetes.io/hostname": node});
             world.create(kinds::POD, next).unwrap();
@@ -379,7 +380,7 @@ fn scheduling_respects_storage_capacity_and_volume_limits() {
     let selected = waiting.map(|it| it["metadata"]["annotations"][SELECTED_NODE].clone());
     assert_eq!(selected, Some(json!("b")));
 
-    // Volumes that go with their pods count like others.
+    // Inline ephemeral volumes also count towards the limit.
     for node in ["a", "b"] {
         let drivers =
             json!([{"name": "tmp.example.com", "nodeID": node, "allocatable": {"count": 1}}]);

@@ -1,6 +1,6 @@
-//! How fast pods are placed on a large cluster. Each bound is ten times kube-scheduler's own threshold
-//! for the same workload on 5,000 nodes; what was measured is printed. Time is this thread's on a
-//! processor, whatever else the machine does.
+//! Scheduler throughput on a large cluster. Each bound is ten times kube-scheduler's own threshold for the same
+//! workload on 5,000 nodes, and the measured rate is printed. The tests measure this thread's CPU time, so other load
+//! on the machine does not affect them.
 
 use std::time::Duration;
 
@@ -11,14 +11,14 @@ use trireme_model::kinds;
 
 const NODES: usize = 5000;
 const SETS: usize = 20;
-/// On each node.
+/// Number of images on each node.
 const IMAGES: usize = 20;
 
 fn cluster(pods: usize, spec: &Value) -> View {
     let mut view = View::new("2030-01-01T00:00:00Z".parse::<Timestamp>().unwrap());
     for number in 0..NODES {
         let name = format!("node-{number:04}");
-        // Every third lacks the pods' image.
+        // Every third node lacks the pods' image.
         let images = (number % 3..IMAGES).map(|image| {
             let names = [
                 format!("registry.example/app@sha256:{image:064}"),
@@ -70,8 +70,8 @@ fn cluster(pods: usize, spec: &Value) -> View {
     view
 }
 
-/// How long this thread has run on a processor, as the kernel counts it at each of its ticks (schedstat's first
-/// number, in nanoseconds).
+/// Returns this thread's CPU time, which the kernel updates at each tick (the first field of `schedstat`, in
+/// nanoseconds).
 fn thread_cpu_time() -> Duration {
     let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap();
     let nanos: u64 = text.split(' ').next().unwrap().parse().unwrap();
@@ -136,7 +136,7 @@ fn pods_are_placed_on_five_thousand_nodes() {
     );
 }
 
-/// One pod at a time, as they come in quiet hours: a plan's own cost, whatever the cluster's size.
+/// Measures the fixed cost of a plan by scheduling one pod at a time, as on a quiet cluster.
 #[test]
 fn a_single_pod_is_placed_in_milliseconds() {
     let view = cluster(1, &json!({}));

@@ -1,4 +1,4 @@
-//! Lines in a file that is put aside when it is large, as kube-apiserver has it: `audit.log` becomes
+//! Audit log file with size-based rotation, as in kube-apiserver: `audit.log` is renamed to
 //! `audit-2026-01-31T12-00-00.000.log`.
 
 use std::fs::{File, OpenOptions};
@@ -11,10 +11,10 @@ use jiff::{SignedDuration, Timestamp};
 
 const TIME_FORMAT: &str = "%Y-%m-%dT%H-%M-%S.%3f";
 const TIME_BYTES: usize = "2026-01-31T12-00-00.000".len();
-/// Two files of one millisecond would have one name.
+/// Delay before retrying a name, because two rotations in one millisecond would collide.
 const NAME_RETRY_DELAY: Duration = Duration::from_millis(1);
 
-/// When a file is put aside, and which of those are kept; 0 is no limit.
+/// Limits for rotating the log and for keeping rotated files; 0 means no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Rotation {
     pub max_bytes: u64,
@@ -25,14 +25,14 @@ pub struct Rotation {
 pub struct RotatingFile {
     path: PathBuf,
     rotation: Rotation,
-    /// `None` between two files.
+    /// The open file; `None` right after a rotation.
     file: Option<File>,
-    /// Up to the last line that is whole.
+    /// Size of the file up to its last complete line.
     bytes: u64,
 }
 
 impl RotatingFile {
-    /// Goes on behind what a file has; `-` is standard output.
+    /// Opens a log file for appending; `-` means standard output.
     pub fn open(path: &Path, rotation: Rotation) -> io::Result<RotatingFile> {
         let mut lines = RotatingFile {
             path: path.to_owned(),
@@ -58,7 +58,7 @@ impl RotatingFile {
             Some(file) => file,
             None => {
                 let mut options = OpenOptions::new();
-                // It says who does what.
+                // Only the owner may read the log, because it reveals user activity.
                 let file = options.create(true).append(true).mode(0o600);
                 let file = file.open(&self.path)?;
                 self.bytes = file.metadata()?.len();
@@ -68,7 +68,7 @@ impl RotatingFile {
         Ok(self.file.insert(file))
     }
 
-    /// Whole lines: all of them, or none.
+    /// Writes complete lines: either all of them or none.
     pub fn write(&mut self, lines: &[u8]) -> io::Result<()> {
         if self.is_stdout() {
             let mut output = io::stdout().lock();
@@ -83,7 +83,7 @@ impl RotatingFile {
         let written = file.write_all(lines);
         match &written {
             Ok(()) => self.bytes += lines.len() as u64,
-            // What was begun would spoil the next line.
+            // Truncate the partial write, which would corrupt the next line.
             Err(_) => {
                 let complete_bytes = self.bytes;
                 self.file()?.set_len(complete_bytes).ok();
@@ -92,7 +92,7 @@ impl RotatingFile {
         written
     }
 
-    /// What the names of files that were put aside begin and end with.
+    /// Returns the prefix and suffix of the names of rotated files.
     fn name_affixes(&self) -> (String, String) {
         let text = |part: Option<&std::ffi::OsStr>| {
             part.map(|part| part.to_string_lossy().into_owned())
@@ -121,7 +121,7 @@ impl RotatingFile {
         self.prune()
     }
 
-    /// Removes what is too old, or one too many.
+    /// Deletes the rotated files that exceed the age or count limit.
     fn prune(&self) -> io::Result<()> {
         let (start, end) = self.name_affixes();
         let directory = match self.path.parent() {
@@ -138,7 +138,7 @@ impl RotatingFile {
                 rotated.push(time.to_owned());
             }
         }
-        // In the order of their times, the newest first.
+        // Sort by time, newest first.
         rotated.sort_by(|one, other| other.cmp(one));
         let Rotation {
             max_files,
@@ -200,7 +200,7 @@ mod tests {
             std::fs::read_to_string(&path).unwrap(),
             "line 18\nline 19\n"
         );
-        // The newest that was put aside.
+        // The most recently rotated file.
         let last = directory.path().join(&names[1]);
         assert_eq!(std::fs::read_to_string(last).unwrap(), "line 16\nline 17\n");
     }

@@ -1,4 +1,4 @@
-//! The file's format.
+//! The backup file format: writing, verification and reading.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom, Write};
@@ -14,27 +14,27 @@ const MAGIC: &str = "trireme backup ";
 const FORMAT: u32 = 1;
 const END: u32 = u32::MAX;
 const DIGEST_BYTES: u64 = 32;
-/// Header lines are shorter by far.
+/// Limit on the length of a header line. Real ones are far shorter.
 const MAX_LINE_BYTES: u64 = 64 << 10;
-/// Objects are text that repeats itself: more effort hardly makes them smaller.
+/// zstd level. Objects are repetitive text, so higher levels gain little.
 const COMPRESSION_LEVEL: i32 = 3;
 
-/// What a backup is of. Later releases may add to it.
+/// Metadata of a backup. Later releases may add fields.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Header {
-    /// When, by the server's clock.
+    /// Time of the backup, by the server's clock.
     pub taken: String,
-    /// The server that wrote it.
+    /// Name of the server that wrote the backup.
     pub server: String,
     pub revision: u64,
-    /// Releases that do not know this level cannot read the state.
+    /// Cluster version of the state. Releases that do not support it cannot read the backup.
     pub level: u32,
     pub program: String,
     pub cluster_cidr: String,
     pub service_cidr: String,
     pub cluster_domain: String,
     pub cluster_dns: String,
-    /// Empty where the cluster has no IPv6.
+    /// The IPv6 CIDRs; empty if the cluster has none.
     #[serde(default)]
     pub ipv6: String,
     #[serde(default)]
@@ -59,7 +59,7 @@ impl Header {
 
 pub type Pair = (Bytes, Bytes);
 
-/// Digests what goes through.
+/// A writer that hashes everything written through it.
 struct HashingWriter<T> {
     inner: T,
     digest: Sha256,
@@ -103,11 +103,11 @@ pub fn write(
     out.inner.flush()
 }
 
-/// A backup file that is whole.
+/// A backup file whose checksum was verified.
 pub struct Backup {
     pub header: Header,
     pub file_bytes: u64,
-    /// Stands behind the header.
+    /// The file, positioned after the header.
     file: BufReader<File>,
 }
 
@@ -116,7 +116,7 @@ fn invalid_data(message: String) -> io::Error {
 }
 
 impl Backup {
-    /// Reads the header, and all the rest once, for its checksum.
+    /// Opens a backup: reads the header, and reads the entire file once to verify its checksum.
     pub fn open(path: &Path) -> io::Result<Backup> {
         let mut file = BufReader::new(File::open(path)?);
         let mut line = String::new();
@@ -145,7 +145,7 @@ impl Backup {
         })
     }
 
-    /// The state, a pair at a time, up to its end or the first error.
+    /// Returns an iterator over the key-value pairs, which stops after the first error.
     pub fn pairs(self) -> io::Result<impl Iterator<Item = io::Result<Pair>>> {
         let mut body = zstd::Decoder::with_buffer(self.file)?.single_frame();
         let mut done = false;
@@ -204,7 +204,7 @@ fn read_field(body: &mut impl Read) -> io::Result<Option<Bytes>> {
         return Ok(None);
     }
     let mut bytes = Vec::new();
-    // A length that lies allocates nothing.
+    // Do not preallocate, because the length may be corrupt.
     body.take(length.into()).read_to_end(&mut bytes)?;
     if bytes.len() != length as usize {
         return Err(io::ErrorKind::UnexpectedEof.into());

@@ -1,4 +1,4 @@
-//! A new cluster from a backup.
+//! Restores a backup as the first server of a new cluster.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -17,17 +17,17 @@ use crate::secrets::root;
 #[derive(Clone, Debug)]
 pub struct Restore {
     pub file: PathBuf,
-    /// The new server's; absent or empty.
+    /// Data directory of the new server; must be empty or not exist.
     pub data: PathBuf,
     pub name: String,
     pub address: IpAddr,
     pub api_port: u16,
     pub peer_port: u16,
-    /// A file with the key of the backup's Secrets, where that is not in it.
+    /// File with the encryption key for Secrets, if the backup does not contain it.
     pub secrets_key: Option<PathBuf>,
 }
 
-/// Makes the data directory of a first server that begins with what the backup holds. Whole or not at all.
+/// Creates the data directory of a first server from a backup, atomically.
 pub fn restore(options: &Restore) -> Result<Header> {
     let Restore { file, data, .. } = options;
     let file_name = file.display();
@@ -58,7 +58,7 @@ pub fn restore(options: &Restore) -> Result<Header> {
     staging.push(".restoring");
     let staging = Path::new(&staging);
     if staging.exists() {
-        // Of a run that was ended.
+        // Left over from an interrupted restore.
         std::fs::remove_dir_all(staging)?;
     }
     let result = write_data_directory(options, backup, key, staging).and_then(|()| {

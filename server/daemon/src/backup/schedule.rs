@@ -17,22 +17,23 @@ use crate::directory::Identity;
 use crate::secrets::root::Root;
 
 const EXTENSION: &str = ".backup";
-/// Of the time in a file's name.
+/// Format of the time in a file name.
 const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
 const TIME_BYTES: usize = "20260131T120000Z".len();
-/// After one that failed.
+/// Delay before retrying a failed backup.
 const RETRY_INTERVAL: Duration = Duration::from_secs(300);
-/// File names tried for one backup. Each cluster that has a server of the same name can take one in the same second.
+/// Maximum number of file names tried for one backup. Each cluster with a server of the same name can take one name per
+/// second.
 const MAX_NAME_ATTEMPTS: i64 = 60;
 
-/// Every server makes its own, so that each of them has one when the others are lost.
+/// Settings for scheduled backups. Every server writes its own, so that each has one if the others are lost.
 #[derive(Clone, Debug)]
 pub struct Schedule {
     pub directory: PathBuf,
     pub interval: Duration,
-    /// Of this server's; older ones are removed.
+    /// Number of this server's backups to keep; older ones are deleted.
     pub keep: usize,
-    /// They leave out what opens the Secrets in them.
+    /// Omit the encryption key for Secrets from the backups.
     pub without_key: bool,
 }
 
@@ -130,7 +131,8 @@ impl Series {
         Ok(path)
     }
 
-    /// Returns an unused file name, reserved by creating the temporary file that `trireme_atomic_file::fill` writes.
+    /// Returns an unused file name, reserved by creating the temporary file that `trireme_atomic_file::replace_with`
+    /// writes.
     fn reserve(&self, now: Timestamp) -> io::Result<PathBuf> {
         for seconds in 0..MAX_NAME_ATTEMPTS {
             let time = (now + SignedDuration::from_secs(seconds)).strftime(TIME_FORMAT);
@@ -166,7 +168,7 @@ impl Series {
         let Some(written) = written else {
             return Duration::ZERO;
         };
-        // From the future, when the clock was set back: not that long again.
+        // If the clock was set back, the file is from the future. Wait at most one interval.
         let age = SystemTime::now()
             .duration_since(written)
             .unwrap_or(Duration::ZERO);

@@ -1,4 +1,4 @@
-//! A backup on its way to a client.
+//! Streams a backup to a client.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -15,14 +15,15 @@ use crate::directory::Identity;
 use crate::secrets::root::Root;
 
 const CHUNK_BYTES: usize = 64 << 10;
-/// Parts that wait for the client.
+/// Number of chunks buffered for the client.
 const BUFFERED_CHUNKS: usize = 8;
-/// The state as it was is kept while the client reads: not for one that has gone to sleep.
+/// Timeout for the client to accept a chunk. The state snapshot is held while the client reads, so a stalled client
+/// must not keep it.
 const SEND_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub type BackupStream = ReceiverStream<Result<BackupPart, Status>>;
 
-/// Begins to write the backup; what the client does not take in time breaks it off.
+/// Starts writing a backup and returns its chunks. The backup is aborted if the client does not read in time.
 pub fn send(replica: Arc<Replica>, identity: Identity, root: Root) -> BackupStream {
     let (sender, receiver) = mpsc::channel(BUFFERED_CHUNKS);
     let runtime = Handle::current();

@@ -1,8 +1,8 @@
-//! A new root in the place of the mesh's own, when somebody asks or two thirds of its life are over.
+//! Mesh CA rotation: replaces the generated root on request, or after two thirds of its lifetime.
 //!
-//! First both are believed, then the new one signs, then the old one is dropped. Between two steps lies the life of a
-//! workload's certificate: whoever has a good one has heard of the step before, also behind a partition. All state is in the
-//! Secret, so any leader goes on.
+//! First both roots are trusted, then the new one signs, then the old one is dropped. The steps are one workload
+//! certificate lifetime apart, so any workload with a valid certificate has seen the previous step, even behind a
+//! partition. All state is in the Secret, so any leader can continue.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use trireme_identity::{CertificateAuthority, Validity};
 use trireme_model::meta;
 
-/// On the Secret: anything asks for a rotation; while one goes on, it is when the next step is due.
+/// Annotation on the Secret. Any value requests a rotation; during one, it is the time at which the next step is due.
 const ROTATE_ANNOTATION: &str = "mesh.trireme.io/rotate";
 const CERTIFICATE: &str = "ca-cert.pem";
 const KEY: &str = "ca-key.pem";
@@ -26,7 +26,8 @@ fn text(secret: &Value, name: &str) -> Option<String> {
     String::from_utf8(STANDARD.decode(secret["data"][name].as_str()?).ok()?).ok()
 }
 
-/// The Secret after the next step, if one is due. `lifetime` is that of workloads' certificates.
+/// Returns the Secret after the next rotation step, if one is due. `lifetime` returns the lifetime of workload
+/// certificates.
 pub(super) fn next_step(
     mut secret: Value,
     lifetime: impl FnOnce() -> Duration,
@@ -54,7 +55,7 @@ pub(super) fn next_step(
             vec![(CERTIFICATE, certificate), (KEY, key)]
         }
         _ => {
-            // By its name verifiers tell it from the other.
+            // Use a unique name, by which verifiers distinguish the new root from the old one.
             let new_ca = CertificateAuthority::generate(&format!("cluster.local {now:.0}"))?;
             let (next, next_key) = (
                 new_ca.certificate_pem().to_owned(),

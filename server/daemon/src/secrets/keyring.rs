@@ -1,4 +1,4 @@
-//! The sealing keys of a cluster, and what is done with them.
+//! The keyring: stores and rotates a cluster's encryption keys, and encrypts and decrypts Secrets with them.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock, Weak};
@@ -22,16 +22,17 @@ use trireme_state::{
 use super::root::Root;
 use super::{CURRENT_KEY, ENCRYPTION_CLUSTER_VERSION, KEY_RANGE, OLD_KEY_PREFIX};
 
-/// Old keys at once. Each is needed for as long as history is kept; who rotates more often than that is told to wait.
+/// Maximum number of old keys. Each is needed for as long as history is retained; further rotations are rejected until
+/// one is deleted.
 const MAX_OLD_KEYS: usize = 16;
-/// Bytes of Secrets that are looked at together.
+/// Page size for scanning Secrets.
 const PAGE_BYTES: usize = 1 << 20;
 
-/// A sealing key as it is stored.
+/// An encryption key as it is stored.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct StoredKey {
     number: u32,
-    /// Sealed by the root, in Base64.
+    /// The key material, encrypted by the root key and base64-encoded.
     material: String,
     made: String,
 }
@@ -42,18 +43,19 @@ impl StoredKey {
     }
 }
 
-/// Seals and opens what passes one replica.
+/// Encrypts and decrypts the Secrets that pass through one replica.
 pub struct Keyring {
     replica: Weak<Replica>,
     root: EncryptionKey,
     root_info: Root,
-    /// What the keys of Secrets begin with.
+    /// Storage key prefix of Secrets.
     secret_prefix: String,
-    /// Those that were needed. One that is gone from the store may still open what is on its way to a watcher.
+    /// Cache of decrypted keys. A key that was deleted from the store may still be needed for events in transit to a
+    /// watcher.
     cached: RwLock<BTreeMap<u32, Arc<EncryptionKey>>>,
 }
 
-/// A sealing key is sealed for this place.
+/// Returns the associated data with which the encryption key `number` is encrypted.
 fn associated_data(number: u32) -> String {
     format!("{}{number}", KEY_RANGE[0])
 }
@@ -62,7 +64,7 @@ fn bytes(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
 }
 
-/// Keys as they are stored, with the revision of each.
+/// Returns the stored encryption keys in a range, each with its revision.
 fn stored_keys(
     replica: &Replica,
     start: &str,
@@ -84,10 +86,10 @@ fn stored_keys(
 }
 
 impl Keyring {
-    /// For the replica, which everything passes through from now on.
+    /// Creates a keyring and installs it in the replica, whose reads and writes then pass through it.
     ///
     /// # Errors
-    /// Where the root does not open the keys that the replica has.
+    /// If `root` cannot decrypt the replica's stored keys.
     pub fn attach(replica: &Arc<Replica>, root: &KeyMaterial) -> Result<Arc<Keyring>> {
         let keyring = Arc::new(Keyring {
             replica: Arc::downgrade(replica),
@@ -108,7 +110,7 @@ impl Keyring {
         Ok(keyring)
     }
 
-    /// For a backup.
+    /// Returns the root key information for a backup's header.
     pub fn root(&self, without_key: bool) -> Root {
         let mut root = self.root_info.clone();
         if without_key {
@@ -146,7 +148,7 @@ impl Keyring {
         cached.get(&number).cloned()
     }
 
-    /// A new key for the store.
+    /// Generates a new key and returns its stored form.
     fn generate_key(&self, number: u32) -> Result<Bytes, ProposeError> {
         let encrypted = new_material()
             .and_then(|material| {
@@ -162,8 +164,8 @@ impl Keyring {
         stored_key.encode()
     }
 
-    /// The key that is sealed by now, with the revision that its place was last changed at. `None` while the cluster does
-    /// not seal yet.
+    /// Returns the current key and the revision at which it was stored, creating the first key if necessary. Returns
+    /// `None` while the cluster version does not support encryption.
     pub(super) async fn current(
         &self,
         replica: &Replica,
@@ -175,7 +177,7 @@ impl Keyring {
                 return Ok(None);
             }
             let first = replace_current_key(0, self.generate_key(1)?);
-            // Where another server comes first, that one's is applied here.
+            // If another server creates the key first, that key is used.
             replica.propose(Command::Txn(first)).await?;
             found = stored()?;
         }
@@ -192,7 +194,7 @@ impl Keyring {
         Ok(Some((key, revision)))
     }
 
-    /// Makes another key; the leader seals all Secrets anew by it.
+    /// Creates a new current key. The leader then re-encrypts all Secrets with it.
     pub async fn rotate(&self) -> Result<(), Status> {
         let replica = self.replica()?;
         let barrier = replica.read_barrier().await;
@@ -230,7 +232,7 @@ impl Keyring {
         }
     }
 
-    /// How far sealing is, as this server has it.
+    /// Returns the progress of encryption, as seen by this server.
     pub fn encryption_status(&self) -> Result<SecretsReply, Status> {
         let replica = self.replica()?;
         let mut reply = SecretsReply {
@@ -256,7 +258,7 @@ impl Keyring {
         Ok(reply)
     }
 
-    /// Old keys, by where they are stored.
+    /// Returns the storage keys of the old encryption keys.
     pub(super) fn old_keys(&self, replica: &Replica) -> Result<Vec<Bytes>, RangeError> {
         let old = stored_keys(replica, OLD_KEY_PREFIX, &prefix_end(OLD_KEY_PREFIX))?;
         Ok(old
@@ -265,7 +267,7 @@ impl Keyring {
             .collect())
     }
 
-    /// All Secrets as they are kept.
+    /// Returns a pager over all Secrets in their stored form.
     pub(super) fn pages(&self) -> Pages {
         Pages {
             next: Some(bytes(&self.secret_prefix)),
@@ -283,7 +285,7 @@ impl Keyring {
     }
 }
 
-/// Exchanges the current key, if it is still the one of `revision`; 0: if there is none.
+/// Returns a transaction that replaces the current key if it is still at `revision`, or creates it if `revision` is 0.
 fn replace_current_key(revision: Revision, next: Bytes) -> Txn {
     let key = Bytes::from_static(CURRENT_KEY.as_bytes());
     let mut txn = Txn::default();
@@ -296,16 +298,16 @@ fn replace_current_key(revision: Revision, next: Bytes) -> Txn {
 }
 
 fn old_storage_key(number: u32) -> Bytes {
-    // In the order of their numbers.
+    // Zero-pad the number so that keys sort numerically.
     format!("{OLD_KEY_PREFIX}{number:010}").into()
 }
 
-/// The end of the range of keys that begin with this prefix, which ends with a slash.
+/// Returns the end of the key range for a prefix that ends with a slash.
 fn prefix_end(prefix: &str) -> String {
     format!("{}0", prefix.trim_end_matches('/'))
 }
 
-/// Nothing was proposed, for a reason that waiting does not mend.
+/// Wraps a permanent error. Nothing was proposed, and retrying does not help.
 fn permanent_error(error: impl std::fmt::Display) -> ProposeError {
     ProposeError::Encryption(error.to_string())
 }
@@ -314,7 +316,7 @@ fn unreadable(error: RangeError) -> Status {
     Status::internal(error.to_string())
 }
 
-/// Secrets, some at a time.
+/// Reads the stored Secrets page by page.
 pub(super) struct Pages {
     next: Option<Bytes>,
     end: Bytes,

@@ -1,4 +1,4 @@
-//! The leader's part: brings all Secrets under the current key, and forgets the keys before it.
+//! Re-encryption, run by the leader: rewrites all Secrets with the current key, then deletes the old keys.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,12 +12,12 @@ use trireme_state::{Command, Compare, Operation, RangeRequest, Revision, Txn};
 
 use super::Keyring;
 
-/// Between looks at whether there is another key: who rotates waits for the first Secrets no longer than that.
+/// Interval between checks for a new key, which bounds the delay before re-encryption starts.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// After a failure. What is behind it, as a damaged Secret, may last.
+/// Delay after a failure. Its cause, such as a corrupt Secret, may persist.
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
-/// All Secrets are sealed by this key since this revision.
+/// Records that all Secrets have been encrypted by `key` since revision `since`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct CompletedPass {
     key: u32,
@@ -25,8 +25,8 @@ struct CompletedPass {
 }
 
 impl Keyring {
-    /// Runs on every server until `ended`, and works on the leader. A new leader looks at all Secrets again, which finds what its
-    /// predecessor has left.
+    /// Runs on every server until shutdown, but only acts on the leader. A new leader scans all Secrets again, which
+    /// finds any that its predecessor left.
     pub async fn run_reencryption(
         self: Arc<Self>,
         replica: Arc<Replica>,
@@ -56,7 +56,7 @@ impl Keyring {
         done: &mut Option<CompletedPass>,
         shutdown: &CancellationToken,
     ) -> Result<()> {
-        // Makes the first key, as soon as there may be one.
+        // This creates the first key as soon as the cluster version allows it.
         let Some((key, _)) = self.current(replica).await? else {
             return Ok(());
         };
@@ -73,7 +73,7 @@ impl Keyring {
                 since
             }
         };
-        // What can still be read is not older than that.
+        // Keep the old keys until all revisions before the re-encryption are compacted.
         if replica.compacted() < since {
             return Ok(());
         }
@@ -90,7 +90,7 @@ impl Keyring {
         Ok(())
     }
 
-    /// One Secret after the other, so that the writes of others hardly wait.
+    /// Re-encrypts one Secret at a time, so that other writes are barely delayed.
     async fn reencrypt_all(
         &self,
         replica: &Replica,
@@ -128,8 +128,8 @@ impl Keyring {
     }
 }
 
-/// Writes a value as it is, so that it is sealed by the current key. False where it does not open. Whoever changes it first has
-/// sealed it himself.
+/// Rewrites a value unchanged, which encrypts it with the current key. Returns false if it cannot be decrypted. A
+/// concurrent write takes precedence, and uses the current key too.
 async fn reencrypt_one(replica: &Replica, key: &Bytes) -> Result<bool> {
     let found = replica.range(&RangeRequest {
         start: key.clone(),

@@ -1,8 +1,10 @@
-//! The key that seals a cluster's sealing keys. It is never stored with what it opens.
+//! The root key, which encrypts a cluster's encryption keys. It is never stored with the data that it protects.
 //!
-//! Every server derives it from the key of the peers' authority, which all of them have. So servers agree on it without a
-//! word, also those that come from an older release. A cluster has it in a file, and hands it to the servers that join, where
-//! that authority is another one than the Secrets': where it began with a backup, or went on from one server of many.
+//! Every server derives it from the peer CA's private key, so servers agree on it without coordination, including those
+//! upgraded from an older release.
+//!
+//! After a restore from a backup or a disaster recovery, the peer CA differs from the one that the key was derived
+//! from. The key is then kept in a file and sent to the servers that join.
 
 use anyhow::{Context, Result, bail, ensure};
 use base64::Engine;
@@ -14,12 +16,12 @@ use trireme_identity::{KeyMaterial, derived_material};
 use crate::credentials::required;
 use crate::directory::Directory;
 
-/// Beside the authorities' keys.
+/// Path of the root key file, next to the CA keys.
 pub(crate) const FILE: &str = "tls/secrets-key";
-/// Of the digest: enough to tell keys apart.
+/// Number of digest bytes in a key's name: enough to distinguish keys.
 const NAME_BYTES: usize = 4;
 
-/// The root of the server that has this directory.
+/// Returns the root key of the server with this data directory.
 pub fn of(directory: &Directory) -> Result<KeyMaterial> {
     match directory.read(FILE)? {
         Some(text) => parse(&text).with_context(|| directory.path(FILE).display().to_string()),
@@ -27,12 +29,12 @@ pub fn of(directory: &Directory) -> Result<KeyMaterial> {
     }
 }
 
-/// What a backup says of the root that its Secrets depend on.
+/// The root key that a backup's Secrets depend on, as recorded in its header.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Root {
-    /// See [`name`]; empty in backups of releases that did not encrypt.
+    /// The key's [`name`]; empty in backups of releases that did not encrypt Secrets.
     pub name: String,
-    /// The root itself, as [`text`]; empty where it was left out.
+    /// The key itself, encoded by [`text`]; empty if it was omitted.
     pub key: String,
 }
 
@@ -44,7 +46,8 @@ impl Root {
         }
     }
 
-    /// The root, from here or from what is `given` beside the backup. `None` where nothing in it depends on one.
+    /// Returns the root key: `given` if it was supplied, otherwise the one in the backup. Returns `None` if the backup
+    /// has no encrypted Secrets.
     pub fn find(&self, given: Option<&str>) -> Result<Option<KeyMaterial>> {
         let key = match given {
             _ if self.name.is_empty() => return Ok(None),
@@ -67,20 +70,22 @@ impl Root {
     }
 }
 
-/// As it stands in files.
+/// Encodes a key for storing in a file.
 pub fn text(root: &KeyMaterial) -> String {
     STANDARD.encode(root)
 }
 
+/// Decodes a key that [`text`] encoded.
+///
 /// # Errors
-/// Where it is no key.
+/// If the text is not a valid key.
 pub fn parse(text: &str) -> Result<KeyMaterial> {
     let bytes = STANDARD.decode(text.trim()).ok();
     let root = bytes.and_then(|bytes| bytes.try_into().ok());
     root.context("invalid encryption key: expected 32 bytes in base64")
 }
 
-/// Says which key it is, and nothing of it.
+/// Returns a fingerprint that identifies a key without revealing it.
 pub fn name(root: &KeyMaterial) -> String {
     let digest = Sha256::digest(root);
     let digits = digest[..NAME_BYTES].iter();

@@ -1,4 +1,4 @@
-//! Keyrings on replicas of their own.
+//! Tests of the keyring on single-member replicas.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -15,7 +15,7 @@ use trireme_state::{Command, EventKind, KeyValue, Operation, RangeRequest, Reply
 use super::Keyring;
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// Of a needle: too long to be anywhere by chance.
+/// Length of the marker chunks to search for: too long to occur by chance.
 const CHUNK_BYTES: usize = 12;
 
 pub(crate) async fn replica(folder: &Path) -> Arc<Replica> {
@@ -40,7 +40,7 @@ pub(crate) async fn replica(folder: &Path) -> Arc<Replica> {
     replica
 }
 
-/// Text that nothing else has.
+/// Returns a unique random marker string.
 fn needle() -> String {
     let random: [u8; 48] = rand::random();
     random.map(|byte| format!("{byte:02x}")).concat()
@@ -69,7 +69,7 @@ fn one(key: &Bytes) -> RangeRequest {
     }
 }
 
-/// As it is read, and the key that it is sealed by.
+/// Returns a value as clients read it, and the number of the key that encrypts it.
 fn read(replica: &Replica, key: &Bytes) -> (String, Option<u32>) {
     let decrypted = replica.range(&one(key)).unwrap().kvs.remove(0);
     let stored = replica.range_raw(&one(key)).unwrap().kvs.remove(0);
@@ -77,8 +77,8 @@ fn read(replica: &Replica, key: &Bytes) -> (String, Option<u32>) {
     (text, encryption_key_number(&stored.value))
 }
 
-/// Whether any file below shows a part of the text. Not all of it: files are compressed, which breaks it wherever four of its
-/// bytes happen to stand earlier in their block.
+/// Returns true if any file under `folder` contains a chunk of `text`. Searching for the whole text would not work,
+/// because compression breaks it wherever four of its bytes occur earlier in the block.
 fn files_contain(folder: &Path, text: &str) -> bool {
     std::fs::read_dir(folder).unwrap().any(|entry| {
         let path = entry.unwrap().path();
@@ -127,7 +127,7 @@ async fn no_file_contains_a_plaintext_secret() {
         "{text} by {key_number:?}"
     );
 
-    // A watch from before shows both values, and a read of the past the first.
+    // A watch from an earlier revision returns both values, and a historical read returns the first.
     let prefix = SECRET.prefix(None);
     let end = format!("{}0", prefix.trim_end_matches('/'));
     let mut watch = replica.watch(prefix.into(), end.into(), start).unwrap();
@@ -162,7 +162,7 @@ async fn plaintext_secrets_are_encrypted_and_old_keys_deleted() {
     let folder = tempfile::tempdir().unwrap();
     let root = root();
     {
-        // A release that knew no keys.
+        // Simulate a release without encryption.
         let before = replica(folder.path()).await;
         for n in 0..20 {
             put(&before, &secret(&format!("s{n}")), &format!("value {n}")).await;
@@ -197,7 +197,7 @@ async fn plaintext_secrets_are_encrypted_and_old_keys_deleted() {
         assert!(text.contains(&format!("\"value {n}\"")), "{text}");
         assert_eq!(key_number, Some(2));
     }
-    // What can be read of the past needs the old key, and then it goes.
+    // The old key is kept while the history needs it, and deleted after compaction.
     assert_eq!(status().old_keys, [1]);
     let waiting = async {
         while !status().old_keys.is_empty() {
@@ -212,7 +212,7 @@ async fn plaintext_secrets_are_encrypted_and_old_keys_deleted() {
     ended.cancel();
     keeping.await.unwrap();
 
-    // Another key than the store's is refused at once.
+    // A wrong root key is rejected immediately.
     replica.shutdown().await;
     drop((replica, keyring));
     let again = self::replica(folder.path()).await;

@@ -1,3 +1,5 @@
+//! Tests for the API Priority and Fairness dispatcher.
+
 use std::collections::BTreeSet;
 
 use super::*;
@@ -10,7 +12,7 @@ const QUEUED: LimitResponse = LimitResponse::Queue {
     length: 50,
 };
 
-/// Numbers that follow from a seed.
+/// A deterministic random number generator.
 struct Rng(u64);
 
 impl Rng {
@@ -33,7 +35,7 @@ fn level(name: &str, nominal: u64, lendable_percent: u64, response: LimitRespons
     }
 }
 
-/// For the members of a group that has the level's name; each user is a flow.
+/// Returns a FlowSchema for the group that has the level's name, with one flow per user.
 fn schema(level: &str) -> Schema {
     let every = || vec!["*".to_owned()];
     Schema {
@@ -65,7 +67,7 @@ fn configuration(levels: Vec<LevelSpec>) -> Configuration {
 
 fn new_dispatcher(seats: u64, levels: Vec<LevelSpec>) -> Dispatcher {
     let mut dispatcher = Dispatcher::new(seats);
-    // The last resort needs a seat of its own; these tests count without it.
+    // Give the catch-all level no shares, so that it does not affect the seat counts in these tests.
     let mut levels = levels;
     levels.push(level(CATCH_ALL, 0, 0, LimitResponse::Reject));
     assert_eq!(dispatcher.configure(configuration(levels), 0), []);
@@ -93,13 +95,13 @@ fn send(
     dispatcher.arrive(&request, width, now_us).admission
 }
 
-/// Requests of a level.
+/// Returns a level's requests in the given state.
 fn requests(dispatcher: &Dispatcher, level: usize, state: State) -> impl Iterator<Item = &Slot> {
     let slots = dispatcher.slots.iter();
     slots.filter(move |slot| slot.state == state && dispatcher.flows[slot.flow].level == level)
 }
 
-/// What holds after each step.
+/// Asserts the invariants that must hold after every step.
 fn check(dispatcher: &Dispatcher, seed: u64) {
     let unclaimed = dispatcher.unclaimed();
     for (index, level) in dispatcher.levels.iter().enumerate() {
@@ -108,7 +110,7 @@ fn check(dispatcher: &Dispatcher, seed: u64) {
         assert_eq!(level.seats, seats, "seed {seed}: seats of {level:?}");
         let waiting = requests(dispatcher, index, State::Waiting).count();
         assert_eq!(level.waiting, waiting, "seed {seed}");
-        // Nobody waits beside an empty seat.
+        // No request may be queued while its level has a free seat.
         assert!(
             level.waiting == 0 || !level.has_free_seat(unclaimed),
             "seed {seed}: {unclaimed} seats are free while {level:?} waits"
@@ -126,7 +128,7 @@ fn seats_are_never_leaked_or_left_idle() {
                 level("b", rng.below(20) as u64, 0, QUEUED),
                 level("exempt", 0, 0, LimitResponse::Exempt),
             ];
-            // One that comes and goes, with whoever is in it.
+            // This level is added and removed at random, even while it has requests.
             if rng.below(2) == 0 {
                 levels.push(level("c", 5, 50, QUEUED));
             }
@@ -155,7 +157,7 @@ fn seats_are_never_leaked_or_left_idle() {
                     Vec::new()
                 }
                 _ => {
-                    // Whoever it is, waiting or not.
+                    // Finish a random request, whether queued or executing.
                     let all: Vec<usize> = waiting.union(&running).copied().collect();
                     let Some(number) = all.get(rng.below(all.len().max(1))) else {
                         continue;
@@ -186,7 +188,7 @@ fn seats_are_never_leaked_or_left_idle() {
     }
 }
 
-/// A client that always has hundreds of requests waiting, beside one that sends the next when the last is answered.
+/// One client keeps hundreds of requests queued, while another sends one request at a time.
 #[test]
 fn flood_does_not_starve_other_flows() {
     for seed in 0..SEEDS {
@@ -196,7 +198,7 @@ fn flood_does_not_starve_other_flows() {
         let longest_us = 1 + rng.below(100_000);
         let quiet = format!("quiet-{seed}");
         let mut now_us = 0;
-        // By their ends.
+        // Executing requests, ordered by finish time.
         let mut running: BTreeSet<(u64, usize)> = BTreeSet::new();
         let mut own: Option<usize> = None;
         let (mut completed, mut others) = (0, 0);
@@ -236,7 +238,7 @@ fn flood_does_not_starve_other_flows() {
                 others += 1;
             }
             let waits = own.is_some_and(|number| !dispatcher.is_executing(Ticket(number)));
-            // In one queue for all it would wait for three hundred.
+            // With a single shared queue, the quiet client would wait behind 300 requests.
             assert!(
                 !waits || others < 100,
                 "seed {seed}: {others} requests were served first"
@@ -255,7 +257,7 @@ fn lent_seats_are_reclaimed_first() {
             started.push(ticket);
         }
     }
-    // Its own ten, and what the other lends.
+    // Level `a` gets its own 10 seats and the 5 that `b` lends.
     assert_eq!(started.len(), 15);
     for _ in 0..5 {
         let admission = send(&mut dispatcher, "b", "v", 1, 1);
@@ -264,7 +266,7 @@ fn lent_seats_are_reclaimed_first() {
     let Admission::Queued(late) = send(&mut dispatcher, "b", "v", 1, 2) else {
         panic!("expected the request to be queued, because all seats are taken");
     };
-    // It has less of its own than the one that has borrowed.
+    // Level `b` is below its nominal seats, so it goes before `a`, which has borrowed.
     assert_eq!(dispatcher.finish(started[0], 3), [late]);
 }
 
@@ -291,7 +293,7 @@ fn reject_levels_reject_and_exempt_levels_never_do() {
         retry_after_seconds: 1,
     };
     assert_eq!(send(&mut dispatcher, "a", "u", 1, 0), rejected);
-    // Who goes on asking is asked to stay away longer.
+    // `Retry-After` grows while the client keeps being rejected.
     let mut longest = 0;
     for second in 1..200 {
         for _ in 0..100 {
@@ -308,7 +310,7 @@ fn reject_levels_reject_and_exempt_levels_never_do() {
 
 #[test]
 fn seat_limits_match_kubernetes() {
-    // Its own levels, with the seats that kube-apiserver has by default.
+    // The default Kubernetes levels, with kube-apiserver's default concurrency limit.
     let levels = [
         ("exempt", 0, 0, LimitResponse::Exempt),
         ("system", 30, 33, QUEUED),

@@ -1,4 +1,4 @@
-//! Istio 1.4's Policy: which one holds at a port, and on which paths its issuers are asked.
+//! Istio 1.4's authentication Policy: selects the Policy for a port and converts its trigger rules to path matchers.
 
 use std::collections::BTreeMap;
 
@@ -12,12 +12,12 @@ use crate::service::{self, Port, Service, TargetPort};
 use crate::view::{Pod, View, in_namespace};
 use crate::workload::Workload;
 
-/// A port of a workload.
+/// One port of a workload.
 #[derive(Clone, Copy)]
 pub struct WorkloadPort<'a> {
     pub namespace: &'a str,
     pub labels: &'a BTreeMap<String, String>,
-    /// Which knows the names of its ports.
+    /// The workload's pod, used to resolve named target ports.
     pub pod: Option<&'a Pod>,
     pub port: u32,
 }
@@ -33,7 +33,7 @@ impl<'a> WorkloadPort<'a> {
         }
     }
 
-    /// The ports of services that lead here.
+    /// Returns the Service ports that target this workload port.
     pub fn services(self, view: &View) -> Vec<(&Service, &Port)> {
         let services = view
             .registry
@@ -49,7 +49,8 @@ impl<'a> WorkloadPort<'a> {
         here.collect()
     }
 
-    /// The oldest of a Service that leads here, else the namespace's, else the mesh's. Nothing is taken from the others.
+    /// Returns the effective Policy: the oldest one that targets a Service on this port, or else the namespace's, or
+    /// else the MeshPolicy. Policies are not merged.
     pub fn policy(self, view: &View) -> Option<&Policy> {
         let all = &view.authentication_policies;
         if all.is_empty() {
@@ -73,7 +74,7 @@ impl<'a> WorkloadPort<'a> {
     }
 }
 
-/// Whether a target means this port of a Service beside its policy.
+/// Returns true if a Policy target selects this port of a Service in the Policy's namespace.
 pub fn target_matches(target: &Target, service: &Service, port: &Port) -> bool {
     let mut ports = target.ports.iter();
     let has_port = target.ports.is_empty()
@@ -82,7 +83,8 @@ pub fn target_matches(target: &Target, service: &Service, port: &Port) -> bool {
     service.origin == service::Origin::Kubernetes && service.name == target.name && has_port
 }
 
-/// What a request must be like for some origins to be asked, and their indexes. The first that fits has all that are.
+/// Returns pairs of request matchers and the indexes of the origins that they trigger. The first pair that matches a
+/// request lists all origins that apply to it.
 pub fn triggers(origins: &[Origin]) -> Vec<(Vec<HeaderMatcher>, Vec<usize>)> {
     let mut all: Vec<(Vec<HeaderMatcher>, Vec<usize>)> = vec![Default::default()];
     for (index, origin) in origins.iter().enumerate() {
@@ -126,7 +128,8 @@ fn pattern(paths: &PathMatch) -> String {
     }
 }
 
-/// Keeps an expression's wildcards from reaching into the query: `/admin?.png` is no picture.
+/// Rewrites a path regex so that its wildcards cannot match the query string. For example, `/admin?.png` must not match
+/// a pattern for `.png` files.
 fn exclude_query(regex: &str) -> String {
     let (mut rewritten, mut in_class) = (String::new(), false);
     let mut chars = regex.chars().peekable();
@@ -142,7 +145,7 @@ fn exclude_query(regex: &str) -> String {
             ('$', false) => rewritten += r"(?:\?.*)?$",
             ('[', false) => {
                 in_class = true;
-                // As a range, so that a dash behind it stays one.
+                // Exclude `?` as a range, so that a following dash remains a literal.
                 rewritten += chars.next_if_eq(&'^').map_or("[", |_| "[^?-?");
             }
             _ => {

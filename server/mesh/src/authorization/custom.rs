@@ -1,4 +1,5 @@
-//! The action CUSTOM: somebody else is asked, about those whom the filter before has noted.
+//! AuthorizationPolicy action `CUSTOM`: calls the `ext_authz` provider for traffic that the preceding RBAC filter
+//! matched in shadow mode.
 
 use trireme_model::istio::Duration;
 
@@ -16,7 +17,7 @@ use extensions::filters::network::ext_authz::v3 as network;
 
 pub const SHADOW_STAT_PREFIX: &str = "istio_ext_authz_";
 
-/// What the names of a provider's rules begin with.
+/// Returns the name prefix of a provider's shadow RBAC policies.
 pub fn policy_prefix(provider: &str) -> String {
     format!("istio-ext-authz({provider})-")
 }
@@ -29,7 +30,7 @@ fn shadow_match(filter: &str, provider: &str) -> Option<matcher::MetadataMatcher
     Some(claims::metadata_matcher(filter, &[&key], begins))
 }
 
-/// Istio's ten minutes, unless set.
+/// Returns the provider's timeout, or Istio's default of ten minutes.
 fn timeout(options: &Authorizer) -> Duration {
     options.timeout.unwrap_or(Duration::from_secs(600))
 }
@@ -42,7 +43,7 @@ fn headers(names: &[String]) -> Option<matcher::ListStringMatcher> {
     (!names.is_empty()).then_some(matcher::ListStringMatcher { patterns })
 }
 
-/// `None` where the provider, or its service, is not there.
+/// Builds the HTTP `ext_authz` filter. Returns `None` if the provider or its service does not exist.
 pub fn http_ext_authz(view: &View, name: &str) -> Option<hcm::HttpFilter> {
     use http::ext_authz::Services;
     let provider = view.mesh.provider(name)?;
@@ -90,7 +91,7 @@ fn http_service(options: &Authorizer, callee: &ProviderService<'_>) -> http::Htt
     }
 }
 
-/// Only who speaks gRPC can be asked about a connection.
+/// Builds the network `ext_authz` filter. Only gRPC providers can authorize TCP connections.
 pub fn network_ext_authz(view: &View, name: &str) -> Option<listener::Filter> {
     let provider = view.mesh.provider(name)?;
     let options = provider.envoy_ext_authz_grpc.as_ref()?;

@@ -1,5 +1,5 @@
-//! Istio 1.4's RBAC: where the ClusterRbacConfig turns it on for a Service, only those may whom a binding gives a role for it.
-//! Each pair of a role's rule and a subject is a rule as an AuthorizationPolicy has them.
+//! Istio 1.4 RBAC. If the ClusterRbacConfig enables it for a Service, only subjects bound to a ServiceRole for that
+//! Service have access. Each pair of role rule and subject becomes one AuthorizationPolicy rule.
 
 use trireme_model::istio::v1alpha1_security::{
     AccessRule, Enforcement, PrincipalBinding, RbacMode, RbacTarget, Subject, constrained_label,
@@ -16,7 +16,7 @@ use crate::service::Service;
 use crate::view::{View, in_namespace};
 use crate::workload::{Role, Workload};
 
-/// Whether a text is one of these, which may begin or end with `*`.
+/// Returns true if `text` matches one of the patterns, which may begin or end with `*`.
 pub fn matches_any(patterns: &[String], text: &str) -> bool {
     patterns
         .iter()
@@ -27,7 +27,7 @@ pub fn matches_any(patterns: &[String], text: &str) -> bool {
         })
 }
 
-/// Whether roles count for a Service.
+/// Returns true if the ClusterRbacConfig enables RBAC for a Service.
 pub fn is_enabled(view: &View, service: &Service) -> bool {
     let is_in = |target: &Option<RbacTarget>| {
         let mut named = target.iter();
@@ -43,7 +43,7 @@ pub fn is_enabled(view: &View, service: &Service) -> bool {
     })
 }
 
-/// Whom roles allow at a port, in force or as a trial. `None` where they have no say.
+/// Returns the enforced or dry-run `ALLOW` policies that roles grant on a port, or `None` if RBAC does not apply.
 pub fn allowed(
     view: &View,
     workload: &Workload,
@@ -101,7 +101,7 @@ pub fn allowed(
     Some(policies)
 }
 
-/// What a role's rule lets anybody ask for; `None` where it is about another Service or workload.
+/// Converts a role's access rule to an authorization rule. Returns `None` if it applies to another Service or workload.
 fn to_authorization_rule(
     access: &AccessRule,
     service: &Service,

@@ -1,4 +1,4 @@
-//! One rule of a policy as one of Envoy's policies.
+//! Translates one AuthorizationPolicy rule into an Envoy RBAC policy.
 
 use trireme_model::istio::{
     AuthorizationCondition, AuthorizationOperation, AuthorizationRule, AuthorizationSource,
@@ -15,10 +15,10 @@ use matcher::string_matcher::MatchPattern;
 use rbac::permission::Rule;
 use rbac::principal::Identifier;
 
-/// A rule that asks for what only requests have, where there are none.
+/// Error for a rule that needs HTTP-only fields on a TCP filter chain.
 pub struct RequiresHttp;
 
-/// Permissions and principals are put together in the same way.
+/// Boolean combinators shared by RBAC permissions and principals.
 trait Term: Sized {
     fn anything() -> Self;
     fn all(terms: Vec<Self>) -> Self;
@@ -80,7 +80,7 @@ fn all<T: Term>(mut terms: Vec<T>) -> T {
     }
 }
 
-/// What has no meaning is nobody's.
+/// Returns a term that never matches, used for values that cannot be interpreted.
 fn nothing<T: Term>() -> T {
     T::not(T::anything())
 }
@@ -88,7 +88,7 @@ fn nothing<T: Term>() -> T {
 fn header(name: &str, value: &str) -> route::HeaderMatcher {
     use route::header_matcher::HeaderMatchSpecifier;
     let mut wanted = wildcard_match(value);
-    // Names of hosts are the same in either case.
+    // Host names are case-insensitive.
     wanted.ignore_case = name == ":authority";
     route::HeaderMatcher {
         name: name.to_owned(),
@@ -148,7 +148,7 @@ fn principal(value: &str) -> rbac::Principal {
     }))
 }
 
-// Envoy's newer way to say it is not yet Istio's.
+// Istio still uses this deprecated Envoy matcher.
 #[allow(deprecated)]
 fn claim_principal(path: &[&str], value: &str) -> rbac::Principal {
     principal_from(Identifier::Metadata(claims::claim(
@@ -157,7 +157,8 @@ fn claim_principal(path: &[&str], value: &str) -> rbac::Principal {
     )))
 }
 
-/// `ISSUER/SUBJECT`. Both may have slashes, so any of them can be the one between the two.
+/// Matches a request principal, `ISSUER/SUBJECT`. Both parts may contain slashes, so every slash is tried as the
+/// separator.
 fn request_principal(value: &str) -> rbac::Principal {
     let slashes = value.match_indices('/');
     let mut splits: Vec<_> = slashes
@@ -180,7 +181,7 @@ fn request_principal(value: &str) -> rbac::Principal {
     }
 }
 
-/// Whoever asks for whatever.
+/// Returns a policy that matches any principal and any request.
 pub fn match_all() -> rbac::Policy {
     rbac::Policy {
         permissions: vec![Term::anything()],
@@ -189,10 +190,10 @@ pub fn match_all() -> rbac::Policy {
     }
 }
 
-/// Makes Envoy's policies of the rules of one of ours.
+/// Builds Envoy RBAC policies from AuthorizationPolicy rules.
 pub struct PolicyBuilder<'a> {
     pub domain: &'a str,
-    /// The policy's.
+    /// The namespace of the policy.
     pub namespace: &'a str,
     pub http: bool,
     pub denies: bool,
@@ -237,7 +238,7 @@ impl PolicyBuilder<'_> {
         })
     }
 
-    /// Adds that one of the values is so, and none of the others.
+    /// Adds terms that require a match for one of `values` and for none of `not_values`.
     fn add<T: Term>(
         &self,
         terms: &mut Vec<T>,
@@ -253,7 +254,8 @@ impl PolicyBuilder<'_> {
         }
     }
 
-    /// The same of what only requests have.
+    /// Like [`Self::add`], for HTTP-only fields. On TCP, the field is dropped from a deny rule and makes an allow rule
+    /// fail with [`RequiresHttp`].
     fn add_http_only<T: Term>(
         &self,
         terms: &mut Vec<T>,
@@ -310,7 +312,7 @@ impl PolicyBuilder<'_> {
         self.add_http_only(terms, blocks, |value| address(value, Identifier::RemoteIp))
     }
 
-    /// An account of the policy's namespace, or of the one that stands before it.
+    /// Matches a service account, given as `NAMESPACE/NAME` or as a name in the policy's namespace.
     fn account(&self, value: &str) -> rbac::Principal {
         let (namespace, name) = value.split_once('/').unwrap_or((self.namespace, value));
         let domain = self.domain;
@@ -364,7 +366,7 @@ impl PolicyBuilder<'_> {
                     Some(name) => self.add_http_only(principal_terms, values, |value| {
                         principal_from(Identifier::Header(header(name, value)))
                     })?,
-                    // Admission knows all; whatever else there may be one day is nobody's until then.
+                    // Admission rejects unknown keys. If one still appears, it matches nothing.
                     None => principal_terms.push(nothing()),
                 }
             }

@@ -1,4 +1,4 @@
-//! Clusters that lead from a sidecar to its own application.
+//! Inbound clusters, which connect a sidecar to its own application.
 
 use trireme_model::istio::TrafficPolicy;
 
@@ -14,7 +14,7 @@ use crate::view::View;
 
 use pb::cluster::DiscoveryType;
 
-/// One for each port that the application is known to serve, and one for all others.
+/// Returns one cluster for each declared application port, and a passthrough cluster for all other ports.
 pub fn inbound(view: &View, ports: &[InboundPort], families: IpFamilies) -> Vec<Resource> {
     let mut clusters: Vec<pb::Cluster> = ports
         .iter()
@@ -59,7 +59,8 @@ fn port_cluster(view: &View, port: &InboundPort, families: IpFamilies) -> pb::Cl
             ..endpoint::ClusterLoadAssignment::default()
         });
     }
-    // To the pod's own address, too: from there it would come back to the proxy for ever.
+    // Also bind when the endpoint is the pod's own IP. Otherwise the connection would be intercepted again and loop
+    // forever.
     let endpoint = port.endpoint.as_ref();
     let is_local = |host: &str| {
         host.starts_with("unix://")
@@ -88,7 +89,7 @@ fn port_cluster(view: &View, port: &InboundPort, families: IpFamilies) -> pb::Cl
     builder.finish()
 }
 
-/// Connections to the application come from an address that interception knows and leaves alone.
+/// Binds upstream connections to the inbound source address, which is exempt from traffic interception.
 fn bind_inbound_source(builder: &mut ClusterBuilder, families: IpFamilies) {
     let mut sources = families
         .in_order()

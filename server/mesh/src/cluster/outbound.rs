@@ -1,4 +1,4 @@
-//! Clusters of the services that a workload may call, and of their subsets.
+//! Outbound clusters for the services and subsets that are visible to a workload.
 
 use trireme_model::istio::{SimpleLb, Subset, TrafficPolicy};
 use trireme_xds::metadata;
@@ -16,19 +16,19 @@ use crate::workload::Role;
 
 use pb::cluster::DiscoveryType;
 
-/// How endpoints of a service are found by a proxy of this role.
+/// Returns the discovery type of a service's clusters for a proxy with this role.
 fn discovery(service: &Service, role: Role) -> DiscoveryType {
     match service.resolution {
         Resolution::Endpoints | Resolution::Alias => DiscoveryType::Eds,
         Resolution::Dns => DiscoveryType::StrictDns,
         Resolution::DnsRoundRobin => DiscoveryType::LogicalDns,
-        // A gateway's clients chose the gateway's address, so there is none to pass on.
+        // At a gateway, the original destination is the gateway itself, so it cannot be used as the upstream address.
         Resolution::Passthrough if role == Role::Sidecar => DiscoveryType::OriginalDst,
         Resolution::Passthrough => DiscoveryType::Eds,
     }
 }
 
-/// Every cluster of a scope but those of the workload's own ports.
+/// Returns all clusters of a scope except the workload's inbound clusters.
 pub fn outbound(view: &View, scope: &Scope, client: Client<'_>) -> Vec<Resource> {
     let mut clusters = Vec::new();
     for service in scope.services.values() {
@@ -44,7 +44,7 @@ pub fn outbound(view: &View, scope: &Scope, client: Client<'_>) -> Vec<Resource>
     named.collect()
 }
 
-/// Port and subset of every cluster of a service whose endpoints are sent apart.
+/// Returns the port and subset of each cluster of a service, which also identify its EDS resources.
 pub fn targets<'a>(scope: &'a Scope, service: &'a Service) -> Vec<(&'a Port, Option<&'a Subset>)> {
     let subsets = scope
         .rule(&service.host)
@@ -116,13 +116,13 @@ fn build(
                 return None;
             }
             if discovery == DiscoveryType::LogicalDns {
-                // Envoy takes one name there.
+                // Envoy allows only one endpoint in a `LOGICAL_DNS` cluster.
                 found.truncate(1);
             }
             let load = assignment::assignment(&name, &found, &view.mesh, &policy, client);
             builder.cluster.load_assignment = Some(load);
             builder.cluster.dns_lookup_family = scope.key.families.lookup() as i32;
-            // Deprecated in favour of a cluster type of its own, which no release before Envoy 1.34 knows.
+            // Deprecated in favour of the DNS cluster extension, which Envoy releases before 1.34 do not support.
             #[allow(deprecated)]
             {
                 builder.cluster.respect_dns_ttl = true;
@@ -135,7 +135,7 @@ fn build(
     policy::apply(&mut builder, &view.mesh, &policy);
     let least_request = pb::cluster::LbPolicy::LeastRequest as i32;
     if scope.key.role == Role::Grpc && builder.cluster.lb_policy == least_request {
-        // gRPC refuses a cluster with it.
+        // gRPC rejects clusters that use `LEAST_REQUEST`.
         builder.cluster.lb_policy = pb::cluster::LbPolicy::RoundRobin as i32;
         builder.cluster.lb_config = None;
     }
@@ -168,7 +168,7 @@ fn annotate(builder: &mut ClusterBuilder, service: &Service, port: &Port, subset
     }
 }
 
-/// Which HTTP is spoken upstream.
+/// Selects the upstream HTTP version.
 fn set_upstream_protocol(
     builder: &mut ClusterBuilder,
     port: &Port,
@@ -194,7 +194,8 @@ fn set_upstream_protocol(
         builder.use_http2();
     } else if use_client_protocol || port.protocol == Protocol::Auto {
         builder.use_downstream_protocol();
-        // A sidecar's client has chosen for the service, a gateway's for the gateway: browsers take HTTP/2 wherever there is TLS.
+        // A sidecar's client picks the protocol for the service, but a gateway's client picks it for the gateway:
+        // browsers use HTTP/2 whenever there is TLS. So a gateway preserves HTTP/2 only for gRPC.
         if role == Role::Router && !use_client_protocol {
             metadata::set_true(&mut builder.cluster.metadata, metadata::GRPC_ONLY);
         }
@@ -216,8 +217,8 @@ fn passthrough(view: &View) -> pb::Cluster {
     builder.finish()
 }
 
-/// Whether clusters made for one client of a scope may differ from another's: endpoints that are part of a cluster
-/// are sorted by where the client is.
+/// Returns true if clients in the same scope may get different clusters, because DNS clusters embed endpoints that are
+/// prioritized by the client's locality.
 pub fn depends_on_locality(view: &View, scope: &Scope) -> bool {
     let uses_dns = |service: &Service| {
         service.origin == Origin::ServiceEntry

@@ -1,4 +1,4 @@
-//! A traffic policy's limits, balancing and ejection as a cluster's.
+//! Applies a DestinationRule traffic policy to a cluster: connection pool, load balancing and outlier detection.
 
 use trireme_model::istio::{
     ConnectionPoolSettings, ConsistentHash, LoadBalancerSettings, OutlierDetection, RetryBudget,
@@ -14,12 +14,12 @@ use crate::proto::{
 
 use pb::cluster::{DiscoveryType, LbConfig, LbPolicy};
 
-/// Istio's ring where none is asked for.
+/// Istio's default minimum ring size for consistent hashing.
 const RING_SIZE: u64 = 1024;
-/// Retry budget where it is given without numbers, of active requests and at the least.
+/// Retry budget defaults: a percentage of active requests, and a minimum retry concurrency.
 const RETRY_BUDGET_PERCENT: f64 = 20.0;
 const RETRY_BUDGET_MIN: u32 = 3;
-/// Warm-up where it is given without numbers.
+/// Defaults for warmup (slow start).
 const WARMUP_MIN_PERCENT: f64 = 10.0;
 const WARMUP_AGGRESSION: f64 = 1.0;
 
@@ -32,7 +32,7 @@ pub fn apply(builder: &mut ClusterBuilder, mesh: &MeshConfig, policy: &TrafficPo
     load_balancer(builder, mesh, policy);
 }
 
-/// A limit of zero is no limit.
+/// Converts a circuit breaker limit. Zero means unlimited.
 fn limit(value: i32) -> Option<protobuf::UInt32Value> {
     uint(match u32::try_from(value) {
         Ok(0) | Err(_) => u32::MAX,
@@ -118,7 +118,8 @@ fn tcp_keepalive(keepalive: &TcpKeepalive) -> core::TcpKeepalive {
     }
 }
 
-/// What is absent stays absent, so that Envoy's default holds; success rates are not looked at.
+/// Configures outlier detection. Unset fields stay unset so that Envoy's defaults apply. Success rate ejection is
+/// disabled.
 fn outlier_detection(builder: &mut ClusterBuilder, outlier: &OutlierDetection) {
     let enforced = |count: Option<u32>| count.and_then(|it| uint(if it > 0 { 100 } else { 0 }));
     let mut out = pb::OutlierDetection {
@@ -235,7 +236,7 @@ fn slow_start(warmup: &Warmup) -> pb::cluster::SlowStartConfig {
         slow_start_window: warmup.duration.and_then(duration),
         aggression: Some(core::RuntimeDouble {
             default_value: warmup.aggression.unwrap_or(WARMUP_AGGRESSION),
-            // Envoy wants a key; nobody overrides it at run time.
+            // Envoy requires a runtime key. This one is never overridden.
             runtime_key: "warmup.aggression".to_owned(),
         }),
         min_weight_percent: Some(kind::Percent {
@@ -258,7 +259,7 @@ fn consistent_hash(cluster: &mut pb::Cluster, hash: &ConsistentHash) {
     cluster.lb_policy = LbPolicy::RingHash as i32;
     let minimum = match &hash.ring_hash {
         Some(ring) if ring.minimum_ring_size != 0 => Some(ring.minimum_ring_size),
-        // Given without a size: Envoy's own.
+        // `ringHash` without a size uses Envoy's default.
         Some(_) => None,
         None => Some(RING_SIZE),
     };

@@ -1,5 +1,5 @@
-//! TLS towards a destination: as a DestinationRule asks for it, and where none does mutual TLS with every endpoint that
-//! takes it.
+//! Upstream TLS: applies a DestinationRule's TLS settings or, if there are none, auto mTLS for every endpoint that
+//! accepts it.
 
 use trireme_model::istio::{ClientTlsMode, ClientTlsSettings, ProxyProtocolVersion, TrafficPolicy};
 
@@ -14,10 +14,10 @@ use crate::service::{Origin, Port, Service};
 use crate::view::View;
 use crate::workload::Role;
 
-/// Where the authorities lie that an operating system trusts, on Debian and in our proxy's image.
+/// Path of the system CA bundle on Debian and in the Trireme proxy image.
 pub const SYSTEM_CA_BUNDLE: &str = "/etc/ssl/certs/ca-certificates.crt";
 pub const TLS_SOCKET: &str = "envoy.transport_sockets.tls";
-/// Secrets of the cluster that a proxy may ask for by name.
+/// Prefix of SDS resource names that refer to Kubernetes Secrets.
 pub const SECRET_PREFIX: &str = "kubernetes://";
 
 pub fn apply(
@@ -28,10 +28,10 @@ pub fn apply(
     policy: &TrafficPolicy,
     scope: &Scope,
 ) {
-    // A program without a proxy has no certificate.
+    // A proxyless gRPC client has no certificate.
     let has_identity = view.issues_identities() && scope.key.role != Role::Grpc;
     let mtls_socket = |names: &[String]| {
-        // A gateway chooses its server by the name that a rule gives.
+        // Prefer the DestinationRule's SNI, because a gateway selects its server by SNI.
         let sni = match policy.tls.as_ref().filter(|it| !it.sni.is_empty()) {
             Some(settings) => settings.sni.clone(),
             None => format!("outbound_.{}_._.{}", port.number, service.host),
@@ -51,7 +51,8 @@ pub fn apply(
             socket = Some(mtls_socket(&settings.subject_alt_names));
         }
         Some(_) => {}
-        // Whom clients choose themselves is not known by labels.
+        // Clients of a headless Service pick the address, so no endpoint labels are available. Use mTLS only if all
+        // endpoints accept it.
         None if has_identity && service.is_headless() => {
             socket = mtls::all_accept_mtls(view, service, port).then(|| mtls_socket(&[]));
         }
@@ -95,7 +96,7 @@ fn upstream(
     scope: &Scope,
 ) -> Option<core::TransportSocket> {
     use tls::common_tls_context::{CombinedCertificateValidationContext, ValidationContextType};
-    // A sidecar may read Secrets only where a rule is for it alone.
+    // A sidecar may use `credentialName` only if the DestinationRule has a workload selector.
     let selected = scope
         .rule(&service.host)
         .is_some_and(|it| !it.selector.is_empty());
@@ -226,7 +227,7 @@ pub fn san(name: &str) -> tls::SubjectAltNameMatcher {
     }
 }
 
-/// A secret of the cluster.
+/// Returns the SDS config for a Kubernetes Secret.
 pub fn secret(name: &str) -> tls::SdsSecretConfig {
     match name.starts_with(SECRET_PREFIX) {
         true => named(name.to_owned()),
@@ -234,7 +235,7 @@ pub fn secret(name: &str) -> tls::SdsSecretConfig {
     }
 }
 
-/// A secret that the stream of the configuration brings under just this name.
+/// Returns the SDS config for a secret delivered over ADS under exactly this name.
 pub fn named(name: String) -> tls::SdsSecretConfig {
     tls::SdsSecretConfig {
         name,

@@ -1,4 +1,4 @@
-//! Where Ingresses are reached: the addresses of the gateway's Service, in the status of each that it serves.
+//! Publishes the gateway Service's addresses in the status of each Ingress that the gateway serves.
 
 use k8s_openapi::api::networking::v1 as networking;
 use serde_json::{Value, json};
@@ -8,12 +8,12 @@ use trireme_model::kinds;
 use crate::gateway::ingress::{Ingress, all};
 use crate::view::View;
 
-/// The field manager of these statuses.
+/// The field manager for Ingress status updates.
 const CONTROLLER: &str = "ingress";
 
-/// A patch of each status that says something else. None at a fixpoint.
+/// Returns a status patch for each Ingress whose addresses are out of date.
 pub fn intents(view: &View) -> impl Iterator<Item = Intent> {
-    // One that is no longer served loses the gateway's addresses, and keeps any that another controller wrote.
+    // If an Ingress is not served, remove the gateway's addresses but keep any that another controller wrote.
     let outdated = all(view).into_iter().filter(move |it| match it.withheld {
         None => current_addresses(it) != view.ingress_addresses,
         Some(_) => {

@@ -1,5 +1,5 @@
-//! Gateways, Sidecars, ServiceEntries, EnvoyFilters and what says who is heard: whom they select, and what they want of
-//! each other.
+//! Analyzes Gateways, Sidecars, ServiceEntries, EnvoyFilters and PeerAuthentications for unmatched selectors, missing
+//! references and conflicts.
 
 use std::collections::BTreeMap;
 
@@ -60,7 +60,7 @@ pub fn findings(mesh: &Mesh) -> Vec<Finding> {
     found
 }
 
-/// That some pod has the labels; without a namespace anywhere.
+/// Records a finding if no pod has the labels. Searches all namespaces if `namespace` is `None`.
 pub(super) fn check_selector(
     mesh: &Mesh,
     labels: &BTreeMap<String, String>,
@@ -92,7 +92,7 @@ fn gateways(mesh: &Mesh, found: &mut Vec<Finding>) {
         let created = object.metadata.creation_timestamp.as_ref().map(|it| it.0);
         (created, key.name.clone(), key.namespace.clone())
     });
-    // What is claimed of each selector's port: treatment, hosts, by whom.
+    // Ports claimed so far: selector, port number, protocol, hosts and the claiming Gateway.
     let mut claims: Vec<(
         &BTreeMap<String, String>,
         u32,

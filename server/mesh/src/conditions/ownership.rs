@@ -12,7 +12,8 @@ use crate::mesh::Mesh;
 use crate::ownership::{DenialReason, Source, Violation, violations};
 use crate::view::View;
 
-/// Messages about one object. Other namespaces cause them, and must not be able to fill its status.
+/// Maximum number of messages per object. Other namespaces can cause these messages, and must not be able to flood the
+/// object's status.
 const MAX_MESSAGES_PER_OBJECT: usize = 8;
 
 /// Returns the reason and message of each report, by object.
@@ -74,7 +75,7 @@ fn has_conditions(source: &Source) -> bool {
     source.kind.group() == trireme_model::istio::GROUP
 }
 
-/// Returns the violations that concern Istio's objects.
+/// Returns the ownership violations of Istio objects as findings.
 pub fn findings(mesh: &Mesh) -> Vec<Finding> {
     let mut found = Vec::new();
     for (source, reports) in reports(mesh.view())
@@ -93,8 +94,8 @@ pub fn findings(mesh: &Mesh) -> Vec<Finding> {
     found
 }
 
-/// Returns the Warning events that currently apply to objects whose status has no place for them. The caller remembers
-/// which of them it has recorded.
+/// Returns the current Warning events for objects that have no status conditions. The caller tracks which ones it has
+/// already recorded.
 pub fn warnings(mesh: &Mesh) -> Vec<EventRecord> {
     let mut all = reports(mesh.view());
     all.retain(|source, _| !has_conditions(source));

@@ -1,4 +1,5 @@
-//! Policies and Telemetries: workloads, services, roles, providers and keys that they name and that are not there.
+//! Analyzes security policies and Telemetry resources for references to missing workloads, services, roles, providers
+//! and JWKS.
 
 use trireme_model::istio::v1alpha1_security::{Policy, ServiceRole};
 use trireme_model::istio::{AuthorizationPolicy, JwtRule, Targeted, Telemetry};
@@ -96,7 +97,8 @@ pub fn findings(mesh: &Mesh) -> Vec<Finding> {
     all.concat()
 }
 
-/// `reaches_out`: in the root namespace, its selector is for all namespaces.
+/// Checks a policy's selector and target references. If `mesh_wide_in_root` is true, a selector in the root namespace
+/// applies to all namespaces.
 fn targets(mesh: &Mesh, spec: &impl Targeted, mesh_wide_in_root: bool, found: &mut Findings<'_>) {
     let (view, key) = (mesh.view(), found.key);
     let everywhere = mesh_wide_in_root && key.namespace == view.mesh.root_namespace;
@@ -119,7 +121,8 @@ fn targets(mesh: &Mesh, spec: &impl Targeted, mesh_wide_in_root: bool, found: &m
     }
 }
 
-/// `by_grpc` says how a provider of the right sort is asked, and nothing of others.
+/// Checks that an extension provider exists and is reachable. `uses_grpc` returns whether the provider is called over
+/// gRPC, or `None` if it has the wrong type.
 fn provider(
     view: &View,
     name: &str,

@@ -1,4 +1,5 @@
-//! What proxies would refuse of an object, found by making its parts by themselves. `vet` keeps the same from them.
+//! Reports the parts of an object that proxies would reject, by generating and parsing each part in isolation. The
+//! `validate` module removes the same parts from generated configuration.
 
 use std::sync::Arc;
 
@@ -29,7 +30,7 @@ fn rejection_findings<T>(
     })
 }
 
-/// What is said of the items of a list that are refused.
+/// Returns a message for each list item that fails validation.
 fn items<T>(
     field: &str,
     all: &[T],
@@ -118,7 +119,8 @@ fn rules(view: &View, object: &AuthorizationPolicy) -> Vec<String> {
     rejected.collect()
 }
 
-/// A cluster is a resource of its own, and holds up no other.
+/// Validates a DestinationRule's clusters. Each cluster is a separate xDS resource, so a rejected one does not block
+/// the others.
 fn clusters(mesh: &Mesh, object: &DestinationRule, found: &mut Findings<'_>) {
     let (view, namespace) = (mesh.view(), object.namespace());
     let Some(service) = view

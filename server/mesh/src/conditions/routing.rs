@@ -1,4 +1,4 @@
-//! VirtualServices.
+//! Analyzes VirtualServices for missing references, unreachable routes and host conflicts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -30,7 +30,7 @@ pub fn findings(mesh: &Mesh) -> Vec<Finding> {
     found
 }
 
-/// A host that is a Service's name, and no Service has it.
+/// Reports hosts that have the form of a Service DNS name but match no Service.
 fn hosts(mesh: &Mesh, routing: &Routing, found: &mut Findings<'_>) {
     if !routing.for_mesh() {
         return;
@@ -70,7 +70,7 @@ fn gateways(mesh: &Mesh, routing: &Routing, found: &mut Findings<'_>) {
             .filter(|wanted| !admits(wanted))
             .map(String::as_str)
             .collect();
-        // With the mesh beside the gateway a host may be for the mesh alone.
+        // If the VirtualService also applies to the mesh, some of its hosts may be intended for sidecars only.
         let for_mesh_only = routing.for_mesh() && undeclared.len() < routing.hosts.len();
         if !undeclared.is_empty() && !for_mesh_only {
             found.add(
@@ -87,7 +87,7 @@ fn gateways(mesh: &Mesh, routing: &Routing, found: &mut Findings<'_>) {
 }
 
 fn delegates(mesh: &Mesh, routing: &Routing, found: &mut Findings<'_>) {
-    // Delegates are gone from what was made ready, so the object itself is looked at.
+    // Delegates are already inlined in the preprocessed routing, so inspect the original object.
     let Some(object) = mesh.view().virtual_services.get(&routing.key) else {
         return;
     };
@@ -173,7 +173,8 @@ fn destination_of(
     }
 }
 
-/// A destination that is one of the hosts itself is meant port by port.
+/// Returns true if the destination is one of the VirtualService's own hosts. Each port then routes to itself, so no
+/// port needs to be specified.
 fn routes_own_host(routing: &Routing, service: &crate::service::Service) -> bool {
     routing.for_mesh()
         && routing
@@ -182,7 +183,7 @@ fn routes_own_host(routing: &Routing, service: &crate::service::Service) -> bool
             .any(|it| host::matches(it, &service.host))
 }
 
-/// Routes after one that takes everything, and matches that an earlier one has already.
+/// Reports routes that follow a catch-all route, and matches that duplicate an earlier one.
 fn unreachable(routes: &[HttpRoute], found: &mut Findings<'_>) {
     let mut catch_all: Option<usize> = None;
     let mut seen: Vec<(usize, HttpMatchRequest)> = Vec::new();
@@ -239,8 +240,8 @@ fn is_catch_all(matched: &HttpMatchRequest) -> bool {
     path && rest == HttpMatchRequest::default()
 }
 
-/// Two VirtualServices for one host: in the mesh the older has it; on a gateway they are put together, and what comes
-/// after a route that takes everything is never reached.
+/// Reports VirtualServices that share a host. For sidecars, the oldest takes precedence. On a gateway they are merged,
+/// and only the first catch-all route is reachable.
 fn host_conflicts(mesh: &Mesh, found: &mut Vec<Finding>) {
     let mut by_host: BTreeMap<(&str, &str), Vec<&Arc<Routing>>> = BTreeMap::new();
     for routing in mesh.routings().all() {
@@ -264,7 +265,7 @@ fn host_conflicts(mesh: &Mesh, found: &mut Vec<Finding>) {
                 (Visibility::Nowhere, _) | (_, Visibility::Nowhere) => false,
                 _ => true,
             };
-            // One that applies only in its own namespace competes with no other namespace's.
+            // A VirtualService that applies only in its own namespace does not conflict with those of other namespaces.
             let is_local =
                 |it: &Routing| ownership::prefers_own_route(mesh.view(), &it.key.namespace, host);
             let first = with_http[0];

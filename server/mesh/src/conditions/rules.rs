@@ -1,4 +1,4 @@
-//! DestinationRules.
+//! Analyzes DestinationRules for unknown hosts, empty or duplicate subsets, and settings that have no effect.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use crate::view::{View, selects};
 pub fn findings(mesh: &Mesh) -> Vec<Finding> {
     let view = mesh.view();
     let mut found = Vec::new();
-    // Of one host in one namespace, the oldest first.
+    // DestinationRules by namespace and host, oldest first.
     let mut same: BTreeMap<(String, String), Vec<&ObjectKey>> = BTreeMap::new();
     let mut in_order: Vec<_> = view.destination_rules.iter().collect();
     in_order.sort_by_key(|(key, object)| {
@@ -112,8 +112,8 @@ pub fn findings(mesh: &Mesh) -> Vec<Finding> {
     found
 }
 
-/// Whether some pod or endpoint is of the subset. Pods are looked at whether they are ready or not: one that starts is
-/// no mistake of the rule's.
+/// Returns true if a pod or endpoint belongs to the subset. Readiness is ignored, because a starting pod does not make
+/// the rule wrong.
 fn has_subset(view: &View, service: &Service, subset: &Subset) -> bool {
     if service.origin == Origin::Kubernetes && !service.selector.is_empty() {
         let mut pods = view.pods.iter();

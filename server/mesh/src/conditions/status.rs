@@ -1,4 +1,5 @@
-//! What is to be written about findings: the status of each object that has some, or had some. At a fixpoint nothing.
+//! Converts findings into status updates for each object that has findings or previously had some. Produces nothing
+//! once all statuses are up to date.
 
 use std::collections::BTreeSet;
 
@@ -13,21 +14,21 @@ use super::{Concern, Finding, by_object};
 use crate::ObjectKey;
 use crate::mesh::Mesh;
 
-/// A status to be written, and what to tell about it.
+/// A pending status update and its events.
 #[derive(Debug, Clone, PartialEq)]
 pub struct StatusUpdate {
     pub kind: &'static Kind,
     pub key: ObjectKey,
-    /// Of the object that was looked at: a write to another is a mistake.
+    /// UID of the analyzed object, used as a precondition so that a recreated object is not updated.
     pub uid: String,
     pub resource_version: String,
-    /// The whole `status`, what others wrote into it kept.
+    /// The complete `status`, including fields written by others.
     pub status: Value,
-    /// Reason and text of a Warning event for each finding that is new.
+    /// Reason and message of a Warning event for each new finding.
     pub warnings: Vec<(&'static str, String)>,
 }
 
-/// The statuses that differ from what is to be said. `now` dates conditions that turn.
+/// Returns an update for each status that is out of date. `now` is the transition time for conditions that change.
 pub fn pending_updates(mesh: &Mesh, now: Timestamp) -> Vec<StatusUpdate> {
     let mut found = by_object(mesh);
     let mut due = Vec::new();
@@ -70,12 +71,12 @@ pub fn pending_updates(mesh: &Mesh, now: Timestamp) -> Vec<StatusUpdate> {
     due
 }
 
-/// Who writes: the field manager of statuses and the reporting component of events.
+/// The field manager for status updates and the reporting component for events.
 pub const CONTROLLER: &str = "mesh-conditions";
 
-/// The same as intents, for whoever carries out the controllers' plans: a patch of each status with uid and version as
-/// its precondition, and a Warning event for each new finding; beside them the addresses of Ingresses, and what the Gateway
-/// API's objects need. Empty at a fixpoint.
+/// Returns the controller plan: a status patch for each outdated object, with UID and resource version preconditions,
+/// and a Warning event for each new finding. Also includes Ingress addresses and Gateway API reconciliation. Empty if
+/// everything is up to date.
 pub fn plan(mesh: &Mesh, now: Timestamp) -> Plan {
     let mut plan = Plan::default();
     for due in pending_updates(mesh, now) {
@@ -88,7 +89,7 @@ pub fn plan(mesh: &Mesh, now: Timestamp) -> Plan {
         };
         let mut status = due.status;
         if status.get("validationMessages").is_none() {
-            // A merge patch leaves what it does not name.
+            // A merge patch leaves omitted fields unchanged, so clear this one explicitly.
             status["validationMessages"] = Value::Null;
         }
         let patch = json!({
@@ -135,7 +136,7 @@ pub fn plan(mesh: &Mesh, now: Timestamp) -> Plan {
     plan
 }
 
-/// The newest version of a kind, under which statuses are written.
+/// Returns the newest version of a kind, which is used for status writes.
 fn status_kind(kind: &'static str) -> Option<&'static Kind> {
     let mut all = Mesh::watched().iter().copied();
     all.find(|existing| existing.kind() == kind && existing.group() != istio::gateway_api::GROUP)
@@ -200,13 +201,13 @@ fn status_update(
             }),
         }
     }
-    // Codes in the form that Istio's tools read.
+    // Report the codes as `validationMessages`, the format that Istio's tools read.
     let coded: BTreeSet<&Finding> = findings.iter().filter(|it| !it.code.is_empty()).collect();
     let mut messages: Vec<Value> = coded
         .into_iter()
         .map(|it| json!({"type": {"name": it.reason, "code": it.code}, "level": "WARNING"}))
         .collect();
-    // They have no words of their own: what is told apart by those alone is the same.
+    // These entries carry no message, so findings that differ only in their message are duplicates.
     messages.dedup();
     after.validation_messages = messages;
     if after == before {

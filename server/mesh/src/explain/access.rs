@@ -1,4 +1,5 @@
-//! Whether a proxy lets a request in: its own checks of tokens and policies, run on its own configuration.
+//! Explains whether a proxy admits a request, by running the proxy's own JWT and RBAC checks on its generated
+//! configuration.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -21,13 +22,13 @@ use crate::resource::Subscription;
 use crate::workload::Workload;
 use crate::{Kind, ObjectKey, gateway, listener};
 
-/// A request at the proxy of a workload.
+/// Simulates the authentication and authorization of a request at a workload's proxy.
 pub struct AccessCheck<'a> {
     mesh: &'a Mesh,
     host: &'a Workload,
     pub request: Request,
     pub metadata: Metadata,
-    /// The workload's own.
+    /// The destination port on the workload.
     pub port: u32,
     pub peer: IpAddr,
     pub certificate: Option<PeerCertificate>,
@@ -38,14 +39,14 @@ pub fn address(workload: &Workload) -> IpAddr {
     workload.address.parse().unwrap_or(IpAddr::from([0u8; 4]))
 }
 
-/// The Policy of Istio 1.4 that holds there, as people say it.
+/// Returns the kind and name of the Istio 1.4 Policy that applies to the port, if any.
 pub fn legacy_policy(mesh: &Mesh, workload_port: WorkloadPort<'_>) -> Option<String> {
     let key = ObjectKey::of(&workload_port.policy(mesh.view())?.metadata);
     Some(format!("{} {key}", policy_kind(&key)))
 }
 
 impl<'a> AccessCheck<'a> {
-    /// By somebody unknown.
+    /// Creates a check for a request from an unidentified client.
     pub fn new(mesh: &'a Mesh, host: &'a Workload, request: &Request) -> AccessCheck<'a> {
         AccessCheck {
             mesh,
@@ -71,7 +72,7 @@ impl<'a> AccessCheck<'a> {
         }
     }
 
-    /// The refusal, if there is one, at the port that has these routes.
+    /// Runs the checks at the gateway port that uses the route configuration `routes`. Returns the denial, if any.
     pub fn at_gateway(&mut self, routes: &str, explanation: &mut Explanation) -> Option<String> {
         let mut all = gateway::servers(self.mesh.view(), self.host).into_iter();
         let ((bind, port), _) =
@@ -86,14 +87,14 @@ impl<'a> AccessCheck<'a> {
         )
     }
 
-    /// The same at a sidecar.
+    /// Runs the checks at a sidecar's inbound listener. Returns the denial, if any.
     pub fn at_sidecar(&mut self, explanation: &mut Explanation) -> Option<String> {
         let chains = self.chains(listener::VIRTUAL_INBOUND);
         let of = |port: Option<u32>| {
             let there = chains
                 .iter()
                 .filter(|it| it.matches.destination_port.map(u32::from) == port);
-            // The application's own TLS is bytes to a sidecar.
+            // A sidecar treats TLS that the application originates as opaque TCP.
             there.min_by_key(|it| matches!(it.filter, Filter::Http(_)) == self.request.head.https)
         };
         let chain = of(Some(self.port)).or_else(|| of(None))?;
@@ -241,7 +242,7 @@ impl<'a> AccessCheck<'a> {
         ))
     }
 
-    /// The objects that say who is allowed.
+    /// Returns the names of the objects that define the workload's `ALLOW` rules.
     fn allow_sources(&self, shadow: bool) -> String {
         let view = self.mesh.view();
         let policies = authorization::policies(view, self.host, AuthorizationAction::Allow, shadow)
@@ -258,7 +259,7 @@ impl<'a> AccessCheck<'a> {
         names.chain(roles).collect::<Vec<_>>().join(", ")
     }
 
-    /// The objects that say whose tokens are believed.
+    /// Returns the names of the objects that define the workload's trusted JWT issuers.
     fn issuers(&self) -> String {
         let view = self.mesh.view();
         let all = view

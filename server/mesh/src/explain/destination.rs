@@ -1,4 +1,4 @@
-//! Where a route leads, and what holds on the way there.
+//! Explains a route's destination: fault injection, route policies, clusters and endpoints.
 
 use trireme_proxy_core::config::{FaultAbort, FaultDelay, FaultPolicy, Fraction};
 use trireme_xds::metadata;
@@ -111,7 +111,7 @@ pub fn policies(action: &route::RouteAction, object: Option<&str>, explanation: 
     }
 }
 
-/// Every cluster of the route, also those that this request does not go to.
+/// Explains every cluster of the route, including those not selected for this request.
 pub fn clusters(
     mesh: &Mesh,
     workload: &Workload,

@@ -1,4 +1,5 @@
-//! How a request gets into its proxy: whose address the client connects to, and which listener takes it.
+//! Explains how a request enters its proxy: the address that the client connects to, and the listener and filter chain
+//! that accept it.
 
 use super::inbound::ClientMtls;
 use super::{Explanation, Request};
@@ -12,11 +13,11 @@ use crate::service::{ANY_ADDRESS, Resolution, Service};
 use crate::workload::{Role, Workload};
 use crate::{Kind, cluster, gateway};
 
-/// What the listener does with it.
+/// How the listener handles a connection.
 pub enum Entry {
-    /// The name of a route configuration.
+    /// Handled as HTTP, with the named route configuration.
     Routes(String),
-    /// Weight and name of each.
+    /// Proxied as TCP to these clusters, each given by weight and name.
     Clusters(Vec<(u32, String)>),
     Unhandled(String),
 }
@@ -86,7 +87,8 @@ pub fn find(
     select_chain(&listener, request, explanation)
 }
 
-/// A client without a proxy: its node leads it to an endpoint, whatever rules say.
+/// Explains a request from a client without a proxy. Its node forwards it to an endpoint, and mesh routing rules do not
+/// apply.
 pub fn without_proxy(
     mesh: &Mesh,
     scope: &Scope,
@@ -150,7 +152,7 @@ pub fn without_proxy(
     }
 }
 
-/// The service that the client means by a name.
+/// Resolves a hostname or address to a service, as seen from the workload's namespace.
 pub fn resolve_service<'a>(
     scope: &'a Scope,
     workload: &Workload,
@@ -212,7 +214,7 @@ fn at_gateway(
     }
 }
 
-/// The chain that takes the connection, by the name that the client asks for or by what it speaks.
+/// Selects the filter chain that handles the connection, by SNI or transport protocol.
 fn select_chain(
     listener: &pb::Listener,
     request: &Request,

@@ -1,4 +1,5 @@
-//! What a request meets at the other end: whether anybody is there, whether the two agree on TLS, and whether it may.
+//! Explains the server side of a request: whether endpoints exist, whether client and server agree on mTLS, and whether
+//! the request is authorized.
 
 use std::collections::BTreeMap;
 
@@ -16,19 +17,20 @@ use crate::mtls::{self, Mode};
 use crate::view::{Pod, selects};
 use crate::workload::Workload;
 
-/// Sorts of pods behind one service that are looked at, each at the cost of its listeners; there are seldom more than three.
+/// Maximum number of distinct pod groups to check per service. Each one requires generating its listeners, and there
+/// are rarely more than three.
 const MAX_POD_GROUPS: usize = 16;
 
-/// Whether a client shows its certificate, and the object that says so.
+/// Whether the client originates mTLS, with the name of the object that configures this.
 #[derive(Clone, Copy)]
 pub enum ClientMtls<'a> {
     Auto,
     Always(&'a str),
-    /// Without an object, it has no proxy.
+    /// The client does not use mTLS. `None` means that it has no proxy.
     Disabled(Option<&'a str>),
 }
 
-/// The request as a route sends it on.
+/// Returns the request after the route's rewrites.
 pub fn rewritten(request: &Request, matched: &MatchedRoute) -> Request {
     let mut onward = request.clone();
     onward.head.https = false;
@@ -36,7 +38,8 @@ pub fn rewritten(request: &Request, matched: &MatchedRoute) -> Request {
     onward
 }
 
-/// The refusal at the endpoints of a cluster, if there is one; where it has none, the cause is told.
+/// Returns the denial at a cluster's endpoints, if any. If the cluster has no endpoints, adds the cause to the
+/// explanation.
 pub fn at_cluster(
     mesh: &Mesh,
     client: &Workload,
@@ -95,7 +98,7 @@ pub fn at_cluster(
     at_endpoints(mesh, client, request, &found, client_mtls, explanation)
 }
 
-/// The first refusal, if any pod among the endpoints gives one.
+/// Returns the first denial by any pod among the endpoints.
 pub fn at_endpoints(
     mesh: &Mesh,
     client: &Workload,
@@ -144,7 +147,7 @@ pub fn at_endpoints(
     })
 }
 
-/// Whether it is mutual TLS, or why the two do not agree.
+/// Returns whether the connection uses mTLS, or an error if the client and server settings conflict.
 fn handshake(
     mesh: &Mesh,
     pod: &Pod,

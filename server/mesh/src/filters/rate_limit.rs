@@ -1,4 +1,4 @@
-//! Rate limits in protobuf's JSON, as EnvoyFilters hold them, to Envoy's messages.
+//! Converts the rate limit configuration in EnvoyFilters from protobuf JSON to Envoy messages.
 
 use serde_json::Value;
 use trireme_model::istio::Duration;
@@ -17,7 +17,7 @@ use extensions::filters::http::ratelimit::v3::{RateLimit, RateLimitPerRoute};
 const LOCAL_FILTER: &str = "envoy.filters.http.local_ratelimit";
 const GLOBAL_FILTER: &str = "envoy.filters.http.ratelimit";
 
-/// A field in either spelling: `fill_interval` or `fillInterval`.
+/// Looks up a field by its snake_case or camelCase name: `fill_interval` or `fillInterval`.
 pub fn field<'a>(fields: &'a Fields, name: &str) -> Option<&'a Value> {
     if let Some(value) = fields.get(name) {
         return Some(value);
@@ -65,7 +65,7 @@ fn duration_field(fields: &Fields, name: &str) -> Option<Duration> {
     field(fields, name)?.as_str()?.parse().ok()
 }
 
-/// A message in its envelope, or in the envelope of one whose type is told apart (`TypedStruct`).
+/// Returns the type URL and fields of an `Any`, unwrapping a `TypedStruct` if there is one.
 fn typed(config: &Fields) -> Option<(String, Fields)> {
     let url = config.get("@type").and_then(Value::as_str)?;
     if url.ends_with("TypedStruct") {
@@ -75,7 +75,7 @@ fn typed(config: &Fields) -> Option<(String, Fields)> {
     Some((url.to_owned(), config.clone()))
 }
 
-/// `None` for a filter that is no rate limit.
+/// Converts a local or global rate limit filter. Returns `None` for any other filter.
 pub fn http_filter(value: &Fields) -> Option<hcm::HttpFilter> {
     let config = inner(value, "typed_config")?;
     let (url, config) = typed(config)?;
@@ -86,7 +86,7 @@ pub fn http_filter(value: &Fields) -> Option<hcm::HttpFilter> {
     }
 }
 
-/// The cluster that a filter asks for each request.
+/// Returns the name of the rate limit service cluster that a filter calls.
 pub fn service_cluster(value: &Fields) -> Option<String> {
     let (_, config) = typed(inner(value, "typed_config")?)?;
     let service = inner(&config, "rate_limit_service")?;
@@ -94,7 +94,7 @@ pub fn service_cluster(value: &Fields) -> Option<String> {
     Some(text(grpc, "cluster_name"))
 }
 
-/// What a virtual host or route says to the filters, by the filters' names.
+/// Converts the `typed_per_filter_config` of a virtual host or route, keyed by filter name.
 pub fn overrides(value: &Fields) -> Vec<(String, Any)> {
     let Some(configs) = inner(value, "typed_per_filter_config") else {
         return Vec::new();
@@ -215,7 +215,7 @@ fn rfc_version(config: &Fields) -> i32 {
 }
 
 fn status(fields: &Fields) -> kind::HttpStatus {
-    // Envoy names codes (`TooManyRequests`) or gives them; YAML of Istio's users gives them.
+    // Envoy accepts a status code by name (`TooManyRequests`) or by number. Istio users usually write the number.
     let named = match field(fields, "code").and_then(Value::as_str) {
         Some("TooManyRequests") => Some(429),
         Some("ServiceUnavailable") => Some(503),
@@ -258,7 +258,7 @@ fn header(fields: &Fields) -> Option<core::HeaderValueOption> {
         "OVERWRITE_IF_EXISTS_OR_ADD" => HeaderAppendAction::OverwriteIfExistsOrAdd,
         "ADD_IF_ABSENT" => HeaderAppendAction::AddIfAbsent,
         "OVERWRITE_IF_EXISTS" => HeaderAppendAction::OverwriteIfExists,
-        // The older word for it.
+        // `append: false` is the deprecated equivalent.
         _ if bool_field(fields, "append") == Some(false) => {
             HeaderAppendAction::OverwriteIfExistsOrAdd
         }
@@ -287,7 +287,7 @@ fn descriptor(fields: &Fields) -> shared::LocalRateLimitDescriptor {
     }
 }
 
-/// `rate_limits`: what of a request makes its descriptors.
+/// Converts `rate_limits`, the actions that build descriptors from a request.
 pub fn rate_limits(value: &Fields) -> Vec<route::RateLimit> {
     let one = |fields: &Fields| route::RateLimit {
         stage: number(fields, "stage").and_then(uint),
@@ -379,7 +379,7 @@ fn header_matcher(fields: &Fields) -> route::HeaderMatcher {
     }
 }
 
-/// The cluster of a rate limit service, which speaks gRPC.
+/// Converts the cluster of a rate limit service. It always uses HTTP/2, because the service is gRPC.
 pub fn cluster(value: &Fields) -> Option<cluster::Cluster> {
     use upstream::http_protocol_options as options;
     let name = text(value, "name");

@@ -1,8 +1,9 @@
-//! Kubernetes' Gateway API: which Gateways are ours, whose proxies serve them, and what their listeners are worth.
+//! Kubernetes Gateway API: determines which Gateways this controller manages, which proxies serve them, and which
+//! listeners are valid.
 //!
-//! A Gateway is reached through a Service, and run by the proxies behind that: the ingress gateway's for the class `trireme`,
-//! one that it names among its addresses, or else one that is made for it. Configuration and statuses come from the same
-//! judgements, so that they agree.
+//! A Gateway is exposed through a Service and served by the proxies behind it. That Service is the ingress gateway's
+//! for class `trireme`, one that the Gateway names in its addresses, or otherwise one that is created for it.
+//! Configuration and status are derived from the same validation, so they always agree.
 
 mod attachment;
 mod deployment;
@@ -29,22 +30,22 @@ use crate::workload::{Role, Workload};
 pub use hosts::{chains, destinations, hosts, routes_of};
 pub use status::intents;
 
-/// The class whose Gateways share the cluster's ingress gateway.
+/// The GatewayClass whose Gateways share the cluster's ingress gateway.
 const SHARED_CLASS: &str = "trireme";
-/// Where proxies answer for themselves.
+/// Ports that the proxy reserves for its own endpoints.
 const RESERVED_PORTS: [u32; 4] = [15000, 15020, 15021, 15090];
 
-/// Why a condition is not as it should be: the API's reason, and our words.
+/// The reason, as defined by the Gateway API, and the message of a failing condition.
 type ConditionError = (&'static str, String);
 
-/// A Gateway of one of our classes.
+/// A Gateway whose class is managed by this controller.
 pub struct ManagedGateway<'a> {
     object: &'a Gateway,
-    /// Through which it is reached.
+    /// The Service that exposes the Gateway.
     pub service: ObjectKey,
-    /// That Service, and the proxies behind it, are made for it.
+    /// True if the Service and its proxies are deployed for this Gateway alone.
     is_dedicated: bool,
-    /// Why nothing of it is served.
+    /// Set if the whole Gateway is invalid and is not served.
     error: Option<ConditionError>,
 }
 
@@ -113,7 +114,7 @@ impl<'a> ManagedGateway<'a> {
         })
     }
 
-    /// The oldest first.
+    /// Returns all managed Gateways, oldest first.
     fn all(view: &'a View) -> Vec<ManagedGateway<'a>> {
         let mut all: Vec<ManagedGateway<'a>> = view
             .api
@@ -136,7 +137,7 @@ impl<'a> ManagedGateway<'a> {
             .map(|it| it.as_ref())
     }
 
-    /// The labels of its proxies.
+    /// Returns the label selector of the Gateway's proxies.
     fn selector(&self, view: &View) -> Option<BTreeMap<String, String>> {
         match self.is_dedicated {
             true => Some(deployment::selector(self.object)),
@@ -152,7 +153,7 @@ impl<'a> ManagedGateway<'a> {
                 .is_some_and(|it| selects(&it, &workload.labels))
     }
 
-    /// Why a listener is not accepted.
+    /// Returns the reason why a listener is not accepted, if any.
     fn listener_error(&self, view: &View, listener: &Listener) -> Option<ConditionError> {
         let (port, protocol) = (listener.port, &listener.protocol);
         let is_port_missing = !self.is_dedicated
@@ -191,7 +192,8 @@ impl<'a> ManagedGateway<'a> {
         }
     }
 
-    /// Of two listeners of a Gateway that cannot be told apart, neither is served.
+    /// Returns the conflict if another listener of the Gateway is indistinguishable from this one. Neither listener is
+    /// then served.
     fn conflict(&self, listener: &Listener) -> Option<ConditionError> {
         let same_port = self.object.spec.listeners.iter();
         let mut same_port = same_port.filter(|it| {
@@ -213,7 +215,7 @@ impl<'a> ManagedGateway<'a> {
         })
     }
 
-    /// The Secret that a listener shows, where TLS ends there.
+    /// Returns the listener's certificate Secret, or `None` if the listener does not terminate TLS.
     fn certificate(
         &self,
         view: &View,
@@ -245,7 +247,7 @@ impl<'a> ManagedGateway<'a> {
     }
 }
 
-/// The kinds of routes that fit a listener's protocol.
+/// Returns the route kinds that a listener's protocol supports.
 fn route_kinds(listener: &Listener) -> &'static [&'static str] {
     match listener.protocol.as_str() {
         "HTTP" | "HTTPS" => &["HTTPRoute", "GRPCRoute"],
@@ -262,7 +264,8 @@ fn hostname(listener: &Listener) -> &str {
     }
 }
 
-/// What an object of a kind and namespace names, if it may.
+/// Resolves a reference from an object of the given kind and namespace. A cross-namespace reference requires a
+/// ReferenceGrant.
 fn resolve_reference(
     view: &View,
     kind: &str,
@@ -291,7 +294,7 @@ fn resolve_reference(
     }
 }
 
-/// How metadata names an object.
+/// Returns the xDS metadata reference to a Gateway API object.
 fn reference(kind: &str, key: &ObjectKey) -> String {
     format!(
         "/apis/{GROUP}/v1/namespaces/{}/{kind}/{}",
@@ -306,7 +309,7 @@ pub fn workloads(view: &View) -> Vec<Workload> {
         .collect()
 }
 
-/// Returns the listeners that a workload runs, before conflicts with other Gateways are resolved.
+/// Returns a server for each listener that the workload serves, before conflicts with other Gateways are resolved.
 pub fn servers(view: &View, workload: &Workload) -> Vec<Server> {
     let mut servers = Vec::new();
     for gateway in ManagedGateway::all(view)
@@ -336,7 +339,7 @@ pub fn servers(view: &View, workload: &Workload) -> Vec<Server> {
                     source: Source::of(kinds::KUBERNETES_GATEWAY, &gateway.object.metadata),
                     bind: ANY_ADDRESS.to_owned(),
                     port,
-                    // No VirtualService can name it.
+                    // This name cannot be referenced by a VirtualService.
                     gateway: format!("{GROUP}:{key}"),
                     reference: Some(reference("Gateway", &key)),
                     hosts: vec![("*".to_owned(), hostname(listener).to_owned())],

@@ -1,5 +1,5 @@
-//! Ingresses: one more Gateway of the workload that they are reached by, beside those that select it. It has HTTP for
-//! every host, and TLS by each certificate.
+//! Kubernetes Ingress support. All Ingresses act as one additional Gateway on the ingress gateway workload, with an
+//! HTTP server for all hosts and an HTTPS server per certificate.
 
 mod hosts;
 
@@ -23,35 +23,35 @@ use crate::workload::{Role, Workload};
 
 pub use hosts::{Host, hosts};
 
-/// In the place of a Gateway's name, which has a slash.
+/// The pseudo Gateway name of Ingress servers. It cannot collide with a real Gateway's name, which contains a slash.
 pub const NAME: &str = "ingress";
 pub const HTTP_PORT: u32 = 80;
 pub const HTTPS_PORT: u32 = 443;
-/// Behind every certificate.
+/// The route configuration shared by all Ingress HTTPS servers.
 const HTTPS_ROUTES: &str = "https.443.ingress";
 const ANY: &str = "*";
 
-/// One that no other controller is responsible for.
+/// An Ingress that no other controller is responsible for.
 pub struct Ingress<'a> {
     pub key: &'a ObjectKey,
     pub object: &'a networking::Ingress,
     annotations: Annotations<'a>,
-    /// Set if the gateway does not serve it.
+    /// Set if the gateway does not serve this Ingress.
     pub withheld: Option<Withheld<'a>>,
-    /// Its paths respond 403, so that no broader rule exposes them.
+    /// True if its paths return 403, so that no broader rule exposes them.
     is_closed: bool,
 }
 
 /// The reason why an Ingress is not served.
 pub enum Withheld<'a> {
-    /// It belonged to another controller.
+    /// Its IngressClass belonged to another controller and has been deleted.
     Orphaned { class: &'a str, controller: &'a str },
-    /// It has these access-control annotations.
+    /// It has these unsupported access-control annotations.
     AccessControl(Vec<&'a str>),
 }
 
 impl Withheld<'_> {
-    /// Returns the reason and message of its event.
+    /// Returns the reason and message of the Warning event.
     pub fn report(&self) -> (&'static str, String) {
         match self {
             Withheld::Orphaned { class, controller } => {
@@ -69,7 +69,7 @@ impl Ingress<'_> {
         matches!(self.withheld, Some(Withheld::Orphaned { .. }))
     }
 
-    /// Returns the hosts of its rules, and `*` for a rule without one and for a default backend.
+    /// Returns the hosts of the Ingress's rules, with `*` for a rule without a host and for a default backend.
     pub fn routed_hosts(&self) -> impl Iterator<Item = &str> {
         let hosts = self
             .rules()
@@ -89,7 +89,7 @@ impl Ingress<'_> {
         spec.flat_map(|it| it.rules.iter().flatten())
     }
 
-    /// Those that its rules name.
+    /// Returns the hosts that the Ingress's rules name explicitly.
     fn hosts(&self) -> impl Iterator<Item = &str> {
         let hosts = self.rules().filter_map(|it| it.host.as_deref());
         hosts.filter(|host| !host.is_empty())
@@ -104,7 +104,7 @@ impl Ingress<'_> {
         spec.flat_map(|it| it.tls.iter().flatten())
     }
 
-    /// Whether requests for a host in the clear are sent to https.
+    /// Returns true if plaintext requests for the host are redirected to HTTPS.
     fn redirects(&self, host: &str) -> bool {
         let has_certificate = self.tls().any(|it| match it.hosts.as_deref() {
             None | Some([]) => true,
@@ -114,8 +114,8 @@ impl Ingress<'_> {
     }
 }
 
-/// Returns all Ingresses that no other controller is responsible for, the oldest first: those of the gateway's classes, of
-/// no class, and of a class that does not exist.
+/// Returns all Ingresses that no other controller is responsible for, oldest first: those with one of the gateway's
+/// classes, no class, or a class that does not exist.
 pub fn all(view: &View) -> Vec<Ingress<'_>> {
     let mut all = Vec::new();
     for (key, object) in &view.ingresses {
@@ -151,7 +151,7 @@ pub fn all(view: &View) -> Vec<Ingress<'_>> {
     all
 }
 
-/// Returns a workload that stands for the pods of the ingress gateway.
+/// Returns a workload that represents the pods of the ingress gateway.
 pub fn workload(view: &View) -> Option<Workload> {
     let key = ObjectKey::new(NAMESPACE, INGRESS_GATEWAY_SERVICE);
     let service = view.registry.for_source(Origin::Kubernetes, &key).first()?;
@@ -163,7 +163,7 @@ fn annotation<'a>(ingress: &'a networking::Ingress, name: &str) -> Option<&'a st
     annotations.get(name).map(String::as_str)
 }
 
-/// Returns the Ingresses that a workload has routes for: served or closed.
+/// Returns the Ingresses that a workload has routes for, including those that only return 403.
 pub fn for_workload<'a>(view: &'a View, workload: &Workload) -> Vec<Ingress<'a>> {
     let services = view
         .registry
@@ -178,7 +178,7 @@ pub fn for_workload<'a>(view: &'a View, workload: &Workload) -> Vec<Ingress<'a>>
     }
 }
 
-/// Hosts of the services that a workload's Ingresses lead to.
+/// Returns the hosts of the backend Services of a workload's Ingresses.
 pub fn destinations(view: &View, workload: &Workload) -> Vec<String> {
     let mut found = Vec::new();
     for ingress in for_workload(view, workload)
@@ -194,7 +194,7 @@ pub fn destinations(view: &View, workload: &Workload) -> Vec<String> {
     found
 }
 
-/// Puts their servers beside those of Gateways, which keep the names that they have.
+/// Adds the Ingress servers to those of Gateways. Hostnames that a Gateway already serves stay with the Gateway.
 pub fn add_servers(
     view: &View,
     workload: &Workload,
@@ -268,8 +268,8 @@ pub fn add_servers(
     }
 }
 
-/// Names, the Secret with the certificate for them, and the Ingress that says so. The first one is for all other names,
-/// too; one that is not there is passed over.
+/// Returns each set of hostnames with its TLS Secret and the Ingress that declares it. The first certificate is also
+/// the default for all other names. Missing Secrets are skipped.
 fn certificates<'a>(
     view: &View,
     served: &'a [Ingress<'a>],

@@ -1,5 +1,6 @@
-//! Keeps the traffic for an owned host away from wildcards of other namespaces. A host has routes only on the ports that
-//! its owner uses; on the others, a wider virtual host or filter chain would match it.
+//! Host isolation on gateways: keeps traffic for an owned host from reaching another namespace's wildcard. A host has
+//! routes only on the ports that its owner uses, so on other ports a broader virtual host or filter chain would
+//! otherwise match it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,17 +10,17 @@ use crate::listener::{Chain, single};
 use crate::ownership::GatewayOwners;
 use crate::view::View;
 
-/// The namespace that gets the connections of a filter chain.
+/// Identifies which namespace receives the connections of a filter chain.
 pub enum Receiver {
-    /// Its routes are those of all Ingresses, which are checked host by host.
+    /// The chain uses the routes of all Ingresses, whose ownership is checked per host.
     Ingresses,
-    /// It has the HTTP routes of a Gateway in this namespace.
+    /// The chain uses the HTTP routes of a Gateway in this namespace.
     Gateway(String),
-    /// It forwards connections as a route of this namespace says.
+    /// The chain forwards connections according to a route in this namespace.
     Route(String),
 }
 
-/// Returns how specifically a chain matches a server name; `None` if it does not.
+/// Returns how specifically a chain matches a server name, or `None` if it does not match.
 fn specificity(chain: &Chain, name: &str) -> Option<usize> {
     if chain.is_match_all() {
         return Some(0);
@@ -33,8 +34,8 @@ fn specificity(chain: &Chain, name: &str) -> Option<usize> {
         .max()
 }
 
-/// Returns the chains of a listener: the first of those with the same match, and one for each owned host that another
-/// namespace's wildcard would take.
+/// Returns a listener's filter chains: the first candidate for each distinct match, plus one chain for each owned host
+/// that another namespace's wildcard would otherwise capture.
 pub fn chains(
     view: &View,
     owners: &GatewayOwners,
@@ -95,8 +96,8 @@ pub fn chains(
     chains
 }
 
-/// Returns the owned hosts that need a virtual host without routes. `receivers` has the namespaces with routes in each
-/// virtual host.
+/// Returns the owned hosts that need an empty virtual host. `receivers` maps each virtual host to the namespaces that
+/// have routes in it.
 pub fn hosts_to_close<'a>(
     view: &'a View,
     owners: &'a GatewayOwners,

@@ -1,5 +1,5 @@
-//! Routes of gateways. A host that VirtualServices and Ingresses have, has the paths of both, those of VirtualServices
-//! first; those of HTTPRoutes come last.
+//! Generates gateway route configurations (RDS). Routes for the same host are merged in this order: VirtualServices,
+//! Ingresses, HTTPRoutes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +13,7 @@ use crate::scope::Scope;
 use crate::view::View;
 use crate::workload::Workload;
 
-/// The names of the routes that a router's listeners refer to.
+/// Returns the names of the route configurations that a gateway's listeners refer to.
 pub fn route_names(
     view: &View,
     _: &RoutingIndex,
@@ -28,8 +28,8 @@ pub fn route_names(
         .collect()
 }
 
-/// The routes of all servers that share a name. VirtualServices for one host are put together, the oldest first, with
-/// what matches everything at the end.
+/// Builds the route configuration for all servers that share its name. VirtualServices for the same host are merged
+/// oldest first, with catch-all routes moved to the end.
 pub fn routes(
     view: &View,
     index: &RoutingIndex,
@@ -46,7 +46,7 @@ pub fn routes(
     let mut hosts: BTreeMap<String, pb::VirtualHost> = BTreeMap::new();
     // The namespaces that have routes in each virtual host.
     let mut receivers: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-    // A VirtualService on two servers of a Gateway gives its routes once.
+    // A VirtualService that is bound to two servers of a Gateway contributes its routes only once.
     let mut added: BTreeSet<(String, String)> = BTreeSet::new();
     for server in &servers {
         let redirects = server
@@ -127,14 +127,15 @@ pub fn routes(
                 .extend(namespaces);
             let is_new = !hosts.contains_key(&host);
             let vhost = hosts.entry(host.clone());
-            // A VirtualService's wildcard has all names below it.
+            // A VirtualService wildcard matches subdomains at any depth, so these routes are needed only for a new
+            // virtual host.
             let vhost = vhost.or_insert_with(|| pb::VirtualHost {
                 routes: below,
                 metadata: routes.first().and_then(|it| it.metadata.clone()),
                 ..virtual_host(&host, server.number)
             });
             if !is_new {
-                // No VirtualService's route may expose a path that is closed.
+                // Put blocking routes first, so that no VirtualService route can expose a blocked path.
                 vhost.routes.splice(0..0, routes.drain(..guarded));
             }
             vhost.routes.extend(routes);

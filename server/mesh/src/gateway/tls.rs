@@ -1,4 +1,4 @@
-//! How a gateway takes TLS off.
+//! TLS termination at gateways.
 
 use trireme_model::istio::{ServerTlsMode, ServerTlsSettings, TlsProtocol};
 
@@ -14,12 +14,13 @@ use tls::tls_parameters::TlsProtocol as Version;
 
 const HTTP_PROTOCOLS: [&str; 2] = ["h2", "http/1.1"];
 
-/// How a gateway asks for a certificate of any namespace. No Gateway can name one so: theirs lie beside its pods.
+/// Returns the SDS name for a certificate in any namespace. An Istio Gateway cannot use such a name, because its
+/// Secrets must be in the namespace of its pods.
 pub fn secret_name(secret: &ObjectKey) -> String {
     format!("kubernetes-gateway://{secret}")
 }
 
-/// TLS by one certificate.
+/// Builds a transport socket that terminates TLS with one certificate.
 pub fn with_certificate(secret: &ObjectKey, http: bool) -> core::TransportSocket {
     let common = tls::CommonTlsContext {
         tls_params: Some(tls::TlsParameters {
@@ -33,7 +34,8 @@ pub fn with_certificate(secret: &ObjectKey, http: bool) -> core::TransportSocket
     finish(common, false)
 }
 
-/// `None` where there is no certificate to show, so that nothing can be served.
+/// Builds the transport socket for a server's TLS settings. Returns `None` if there is no certificate, in which case
+/// the server cannot be served.
 pub fn downstream(
     view: &View,
     settings: &ServerTlsSettings,

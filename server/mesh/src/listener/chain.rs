@@ -1,19 +1,20 @@
-//! Filter chains while a listener is put together.
+//! Builder for the filter chains of a listener.
 
 use crate::proto::{cidr, core, listener as pb, uint};
 
 use super::{PLAIN_HTTP, http_inspector, tls_inspector};
 
-/// Which connections, and what is done with them.
+/// A filter chain under construction: its match criteria and its filters.
 #[derive(Debug, Clone, Default)]
 pub struct Chain {
     pub name: String,
     pub server_names: Vec<String>,
     pub destinations: Vec<String>,
     pub destination_port: Option<u32>,
-    /// Only what the inspector takes for HTTP without TLS.
+    /// True to match only connections that the HTTP inspector detects as plaintext HTTP.
     pub plain_http: bool,
-    /// Only TLS in which one of these is offered; without any, all of TLS.
+    /// If set, matches only TLS connections that offer one of these ALPN protocols. An empty list matches all TLS
+    /// connections.
     pub tls: Option<&'static [&'static str]>,
     pub filters: Vec<pb::Filter>,
     pub metadata: Option<core::Metadata>,
@@ -29,7 +30,7 @@ impl Chain {
             && self.tls.is_none()
     }
 
-    /// Envoy refuses two chains with one match.
+    /// Returns true if both chains have the same match criteria, which Envoy rejects.
     pub fn conflicts(&self, other: &Chain) -> bool {
         let sorted = |names: &[String]| {
             let mut names = names.to_vec();
@@ -80,7 +81,7 @@ impl Chain {
     }
 }
 
-/// The inspectors that chains need to be told apart.
+/// Returns the TLS and HTTP inspectors that are needed to select among the chains.
 pub fn listener_filters(chains: &[Chain]) -> Vec<pb::ListenerFilter> {
     let mut filters = Vec::new();
     let of_tls = |it: &Chain| !it.server_names.is_empty() || it.tls.is_some();

@@ -1,4 +1,4 @@
-//! The connection manager of an HTTP chain.
+//! Builds the HTTP connection manager (HCM) of an HTTP filter chain.
 
 use crate::access_log;
 use crate::app_unreachable;
@@ -14,7 +14,7 @@ use hcm::http_connection_manager as options;
 
 pub const ROUTER_FILTER: &str = "envoy.filters.http.router";
 
-/// Where the manager stands.
+/// The kind of listener that a connection manager belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ListenerClass {
     Outbound,
@@ -22,13 +22,13 @@ pub enum ListenerClass {
     Gateway,
 }
 
-/// What differs between managers.
+/// The parameters of a connection manager.
 pub struct ManagerOptions<'a> {
     pub class: ListenerClass,
     pub stat_prefix: String,
-    /// Routes that come apart, by name, or here.
+    /// The route configuration, either an RDS name or inline.
     pub routes: Routes,
-    /// Of the listener, for filters that are for one port only.
+    /// The listener's port, used to select port-specific filters.
     pub port: u32,
     pub workload: &'a Workload,
 }
@@ -55,13 +55,14 @@ pub fn manager(view: &View, manager: ManagerOptions<'_>) -> hcm::HttpConnectionM
         ),
     ];
     if manager.class == ListenerClass::Inbound {
-        // Faults and CORS are matters of clients' routes, of which a sidecar's own side has none.
+        // Fault injection and CORS are configured on client-side routes, so inbound listeners do not need these
+        // filters.
         filters.clear();
     }
     let mut replies =
         (manager.class == ListenerClass::Inbound).then(app_unreachable::local_reply_config);
     if manager.class != ListenerClass::Outbound {
-        // Before anything is done for somebody who may not.
+        // Authorize first, so that no other filter runs for a denied request.
         filters.splice(
             0..0,
             authorization::http_filters(view, manager.workload, manager.port),
@@ -152,13 +153,13 @@ pub fn manager(view: &View, manager: ManagerOptions<'_>) -> hcm::HttpConnectionM
         local_reply_config: replies,
         common_http_protocol_options: (manager.class == ListenerClass::Gateway).then(|| {
             core::HttpProtocolOptions {
-                // A client outside that has gone is noticed some time.
+                // Eventually close connections from external clients that have disappeared.
                 idle_timeout: duration(std::time::Duration::from_secs(3600)),
                 ..core::HttpProtocolOptions::default()
             }
         }),
-        // A request in the clear may go on over TLS that a DestinationRule begins: servers of HTTP/2 refuse, or redirect,
-        // one that says over TLS that it is not.
+        // A plaintext request may be forwarded over TLS that a DestinationRule originates. HTTP/2 servers reject or
+        // redirect a request with scheme `http` over TLS, so the scheme must match the upstream.
         scheme_header_transformation: Some(core::SchemeHeaderTransformation {
             match_upstream: true,
             transformation: None,

@@ -1,4 +1,4 @@
-//! What comes to an application.
+//! Inbound listeners of a sidecar.
 
 use super::{
     Chain, INBOUND_PORT, ListenerClass, ManagerOptions, Routes, VIRTUAL_INBOUND, base,
@@ -18,13 +18,13 @@ use crate::service::ANY_ADDRESS;
 use crate::view::View;
 use crate::workload::Workload;
 
-/// Ports that nobody speaks of.
+/// Stands for all ports that no Service or Sidecar declares.
 const UNDECLARED_PORT: TcpPort = TcpPort {
     port: 0,
     detects_http: true,
 };
 
-/// The listener that takes what is intercepted, and those that a Sidecar binds itself.
+/// Returns `virtualInbound`, which receives intercepted traffic, and the listeners that a Sidecar binds directly.
 pub fn inbound(view: &View, scope: &Scope, workload: &Workload) -> Vec<Resource> {
     let ports = inbound_ports(view, scope, workload);
     let mut listeners = vec![virtual_inbound(view, workload, &ports)];
@@ -36,7 +36,7 @@ pub fn inbound(view: &View, scope: &Scope, workload: &Workload) -> Vec<Resource>
 
 fn virtual_inbound(view: &View, workload: &Workload, ports: &[InboundPort]) -> pb::Listener {
     let mut chains = vec![
-        // A connection to the proxy's own port would come back to it for ever.
+        // A connection to the proxy's own port would loop forever.
         Chain {
             name: "virtualInbound-blackhole".to_owned(),
             destination_port: Some(INBOUND_PORT),
@@ -92,7 +92,7 @@ fn mode(view: &View, workload: &Workload, port: u32) -> Mode {
     mtls::mode_at(view, WorkloadPort::of(view, workload, port))
 }
 
-/// What is done with the connections of a port: with requests, with bytes, or with either as it looks.
+/// The filters for one inbound port: HTTP, TCP, or both with protocol detection.
 struct PortFilters {
     name: String,
     port: Option<u32>,
@@ -102,8 +102,8 @@ struct PortFilters {
 }
 
 impl PortFilters {
-    /// The chains for it, by what is taken there. TLS that is not the mesh's own is the application's, and nothing is
-    /// taken off it.
+    /// Returns the port's filter chains for an mTLS mode. TLS other than mesh mTLS belongs to the application and is
+    /// passed through.
     fn chains(self, view: &View, mode: Mode) -> Vec<Chain> {
         let chain = |filters: &[pb::Filter]| Chain {
             name: self.name.clone(),
@@ -130,7 +130,7 @@ impl PortFilters {
             chains.extend(self.tcp.iter().map(|filters| terminating(filters, false)));
             if strict {
                 if self.port.is_some() {
-                    // Who does not show who he is.
+                    // Reject clients that do not use mTLS.
                     chains.push(chain(&[single(view, BLACK_HOLE)]));
                 }
                 return chains;
@@ -144,14 +144,14 @@ impl PortFilters {
             plain_http: both,
             ..chain(filters)
         }));
-        // The rest of what nobody speaks of has a chain of its own.
+        // Other traffic to undeclared ports is handled by the listener's default filter chain.
         let bytes = self.tcp.iter().filter(|_| self.port.is_some());
         chains.extend(bytes.map(|filters| chain(filters)));
         chains
     }
 }
 
-/// Nothing is looked at where the port's protocol is known.
+/// Returns the HTTP inspector, disabled on ports whose protocol is declared.
 fn inspector(chains: &[Chain]) -> pb::ListenerFilter {
     use pb::listener_filter_chain_match_predicate::{MatchSet, Rule};
     let mut declared_ports: Vec<u32> = chains.iter().filter_map(|it| it.destination_port).collect();
@@ -188,7 +188,7 @@ fn bound_listener(view: &View, workload: &Workload, port: &InboundPort) -> pb::L
     let bind = port.bind.as_deref().unwrap_or(ANY_ADDRESS);
     let mut chains = port_chains(view, workload, port);
     for chain in &mut chains {
-        // The listener is for this port alone.
+        // The listener serves only this port, so the match is redundant.
         chain.destination_port = None;
     }
     let mut listener = base(
@@ -216,7 +216,7 @@ fn port_chains(view: &View, workload: &Workload, port: &InboundPort) -> Vec<Chai
         None => None,
         Some(settings) => match crate::gateway::downstream(view, settings, is_http) {
             Some(socket) => Some(socket),
-            // Without a certificate nothing can be served here.
+            // The port cannot be served without a certificate.
             None => return Vec::new(),
         },
     };
@@ -238,7 +238,7 @@ fn port_chains(view: &View, workload: &Workload, port: &InboundPort) -> Vec<Chai
     if transport_socket.is_none() {
         return port_filters.chains(view, mode(view, workload, port.number));
     }
-    // The Sidecar says what TLS is taken off here.
+    // The Sidecar's own TLS settings replace mesh mTLS on this port.
     let mut chains = port_filters.chains(view, Mode::Plain);
     for chain in &mut chains {
         chain.transport_socket.clone_from(&transport_socket);

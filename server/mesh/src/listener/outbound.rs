@@ -1,4 +1,5 @@
-//! What an application sends: the listener that takes everything, and behind it one for each address.
+//! Outbound listeners of a sidecar: `virtualOutbound`, which receives all intercepted traffic, and one listener per
+//! destination address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -23,12 +24,12 @@ use crate::service::{ANY_ADDRESS, Port, Service};
 use crate::view::View;
 use crate::workload::Workload;
 
-/// What a listener does so far.
+/// The protocols that a listener under construction handles.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ListenerProtocol {
     Http,
     Tcp,
-    /// Both, told apart by looking.
+    /// Both HTTP and TCP, using protocol detection.
     Either,
 }
 
@@ -38,13 +39,14 @@ struct ListenerEntry {
     bound: bool,
     protocol: ListenerProtocol,
     chains: Vec<Chain>,
-    /// Written by an egress listener with a port: nothing more is added to it.
+    /// True if the listener was defined by a Sidecar egress listener with an explicit port. Nothing more can be added
+    /// to it.
     locked: bool,
 }
 
 type Entries = BTreeMap<(String, u32), ListenerEntry>;
 
-/// Every outbound listener of a scope.
+/// Returns all outbound listeners of a scope.
 pub fn outbound(view: &View, scope: &Scope, workload: &Workload) -> Vec<Resource> {
     let gateways = BTreeSet::from([MESH_GATEWAY.to_owned()]);
     let mut entries = Entries::new();
@@ -59,7 +61,7 @@ pub fn outbound(view: &View, scope: &Scope, workload: &Workload) -> Vec<Resource
     super::finish(view, workload, ListenerClass::Outbound, listeners)
 }
 
-/// The names of the routes that these listeners refer to.
+/// Returns the names of the route configurations that the outbound listeners refer to.
 pub fn route_names(view: &View, scope: &Scope) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     for egress in &scope.egress {
@@ -87,7 +89,7 @@ pub fn route_names(view: &View, scope: &Scope) -> BTreeSet<String> {
     names
 }
 
-/// Whether a detected port has a listener that is for its service alone.
+/// Returns true if a port with protocol detection gets a listener dedicated to its service.
 fn has_dedicated_listener(view: &View, service: &Service, port: &Port) -> bool {
     match service.is_headless() {
         true => !endpoints(view, service, port).is_empty() || !is_entry_without_selector(service),
@@ -95,12 +97,12 @@ fn has_dedicated_listener(view: &View, service: &Service, port: &Port) -> bool {
     }
 }
 
-/// A ServiceEntry that says of nothing where it is.
+/// Returns true if the service is a ServiceEntry without a workload selector.
 fn is_entry_without_selector(service: &Service) -> bool {
     service.origin == crate::service::Origin::ServiceEntry && service.selector.is_empty()
 }
 
-/// An egress listener with a port: everything that it names is reached through it.
+/// Adds a Sidecar egress listener with an explicit port. All of its hosts are reached through that port.
 fn explicit(
     view: &View,
     scope: &Scope,
@@ -176,7 +178,8 @@ fn every_port(
             let each = found
                 .iter()
                 .filter(|it| it.address.parse::<IpAddr>().is_ok())
-                // A pod's address is assigned; a WorkloadEntry can name any.
+                // A pod's IP is assigned by the cluster, but a WorkloadEntry can claim any address, so check its
+                // ownership.
                 .filter(|it| {
                     !it.node.is_empty()
                         || ownership::may_capture(
@@ -207,7 +210,7 @@ fn every_port(
     }
 }
 
-/// The oldest first: of two that want one address, it has it.
+/// Returns the services oldest first, so that the oldest wins an address conflict.
 fn oldest_first(egress: &Egress) -> Vec<&Arc<Service>> {
     let mut services: Vec<_> = egress.services.values().collect();
     services.sort_by_key(|it| (it.created, it.host.clone()));
@@ -232,7 +235,7 @@ fn add(
         (Some(bind), _) => bind,
         (None, Treatment::Http) => ANY_ADDRESS.to_owned(),
         (None, _) => match service_port.service.address() {
-            // A range is told by the chain.
+            // A CIDR is matched by the filter chain on a wildcard listener.
             cidr if cidr.contains('/') => {
                 service_port
                     .destinations
@@ -274,7 +277,7 @@ fn add(
         chains.extend(tcp_chains(&context, routings, &bind, &service_port));
     }
     let wants_http = match (treatment, existing) {
-        // What is there takes it already.
+        // The existing listener already handles HTTP.
         (Treatment::Http, Some(ListenerProtocol::Http | ListenerProtocol::Either)) => return,
         (Treatment::Http, _) => true,
         (Treatment::Auto, Some(ListenerProtocol::Http | ListenerProtocol::Either)) => false,
@@ -287,7 +290,7 @@ fn add(
             true => format!("{}:{}", service_port.service.host, service_port.number),
             false => service_port.number.to_string(),
         };
-        // On an address that anything may come to, only what looks like HTTP is taken for it.
+        // A shared address can receive any protocol, so treat only detected HTTP as HTTP.
         let sniffs = treatment == Treatment::Auto || bind == ANY_ADDRESS || existing.is_some();
         if sniffs {
             protocol = ListenerProtocol::Either;
@@ -366,7 +369,7 @@ fn build(view: &View, scope: &Scope, entry: ListenerEntry) -> pb::Listener {
         unbound(&mut listener);
     }
     listener.listener_filters = listener_filters(&entry.chains);
-    // On a port that is declared HTTP a client may be as slow as it likes.
+    // Use no detection timeout on a port that is declared as HTTP, so that slow clients keep their HTTP routes.
     let detects = entry.chains.iter().any(|it| !it.plain_http);
     let sniffs = entry.chains.iter().any(|it| it.plain_http);
     listener.listener_filters_timeout = match sniffs && detects {
@@ -403,7 +406,7 @@ fn virtual_outbound(view: &View, scope: &Scope) -> pb::Listener {
         core::TrafficDirection::Outbound,
     );
     listener.use_original_dst = boolean(true);
-    // A connection to the proxy's own port would come back to it for ever.
+    // A connection to the proxy's own port would loop forever.
     let own = Chain {
         name: "virtualOutbound-trafficloop".to_owned(),
         destination_port: Some(OUTBOUND_PORT),

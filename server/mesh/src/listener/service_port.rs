@@ -1,4 +1,4 @@
-//! One service's port on its way into a listener, and the chains that pass its connections on as they are.
+//! A service port to add to an outbound listener, and its TCP and TLS passthrough filter chains.
 
 use std::sync::Arc;
 
@@ -12,20 +12,20 @@ use crate::routing::Routing;
 use crate::service::{ANY_ADDRESS, Port, Service};
 use crate::view::selects;
 
-/// One service's port on its way into a listener.
+/// A service port to add to an outbound listener.
 pub struct ServicePort<'a> {
     pub service: &'a Arc<Service>,
     pub port: &'a Port,
-    /// Of the listener.
+    /// The listener's port number.
     pub number: u32,
     pub protocol: Protocol,
-    /// Absent means the service's own.
+    /// The bind address. `None` means the service's own address.
     pub bind: Option<String>,
     pub bound: bool,
     pub destinations: Vec<String>,
 }
 
-/// Its chains for what is not looked at: by the name that a TLS client asks for, else by address.
+/// Returns the port's filter chains for opaque traffic, matched by SNI for TLS and by destination address otherwise.
 pub fn tcp_chains(
     context: &Context<'_>,
     routings: &[Arc<Routing>],
@@ -80,7 +80,8 @@ fn sni_chains(
                     continue;
                 }
                 let mut server_names = matched.sni_hosts.clone();
-                // On the service's own address, no name can take the connections of another.
+                // Ownership matters only on the wildcard address. On the service's own address, an SNI match cannot
+                // capture another service's connections.
                 if bind == ANY_ADDRESS {
                     let (namespace, client) = (&routing.key.namespace, &workload.namespace);
                     server_names
@@ -108,7 +109,7 @@ fn sni_chains(
     if chains.is_empty() {
         let shared = bind == ANY_ADDRESS || !service_port.destinations.is_empty();
         chains.push(Chain {
-            // Where several services share the address, the name that the client asks for tells.
+            // If several services share the address, select by SNI.
             server_names: match shared {
                 true => vec![service_port.service.host.clone()],
                 false => Vec::new(),

@@ -1,4 +1,4 @@
-//! Connections passed on as they are.
+//! Builds TCP proxy filters.
 
 use trireme_model::istio::RouteDestination;
 
@@ -11,7 +11,7 @@ use crate::view::View;
 
 use extensions::filters::network::tcp_proxy::v3 as tcp;
 
-/// To one cluster.
+/// Builds a TCP proxy to one cluster.
 pub fn single(view: &View, cluster: &str) -> pb::Filter {
     network_filter(
         TCP_PROXY,
@@ -26,7 +26,7 @@ pub fn single(view: &View, cluster: &str) -> pb::Filter {
     )
 }
 
-/// To one cluster of a service, with what its rule says of idle connections and of hashing.
+/// Builds a TCP proxy to one cluster of a service, with the timeouts and hash policy of its DestinationRule.
 pub fn to_service(context: &Context<'_>, port: u32, subset: &str, host: &str) -> pb::Filter {
     let name = cluster::name(port, subset, host);
     let mut proxy = tcp::TcpProxy {
@@ -55,7 +55,7 @@ pub fn to_service(context: &Context<'_>, port: u32, subset: &str, host: &str) ->
     network_filter(TCP_PROXY, &proxy)
 }
 
-/// To the destinations of a route by their weights.
+/// Builds a TCP proxy that splits connections among a route's destinations by weight.
 pub fn weighted(
     context: &Context<'_>,
     routes: &[RouteDestination],

@@ -1,4 +1,4 @@
-//! The owners of hostnames and ports on one gateway. Gateways with separate proxies have separate owners.
+//! Ownership of the hostnames and ports on one gateway. Gateways with separate proxies have independent owners.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -16,13 +16,13 @@ use crate::service::ANY_ADDRESS;
 use crate::view::View;
 use crate::workload::Workload;
 
-/// The default has no owners, and permits everything.
+/// The owners of one gateway's hostnames and ports. The default value has no owners and permits everything.
 #[derive(Debug, Default)]
 pub struct GatewayOwners {
     is_active: bool,
     owners: Owners,
     claims: Vec<Claim>,
-    /// Gateways that may not use a port, and the object that has it.
+    /// Maps each Gateway that lost a port conflict to the object that holds the port.
     displaced: BTreeMap<(Source, u32), Source>,
 }
 
@@ -30,8 +30,8 @@ pub struct GatewayOwners {
 struct PortUse {
     source: Source,
     port: u32,
-    /// `None` where the server cannot share the port: it has no hostnames to tell connections apart by, or it binds one
-    /// address, which takes precedence over all others.
+    /// The kind of traffic with which the port can be shared. `None` if the server needs it exclusively: it has no
+    /// hostnames to distinguish connections, or it binds a specific address, which takes precedence over the wildcard.
     shares_with: Option<Traffic>,
     rank: Rank,
 }
@@ -60,7 +60,7 @@ fn claim(claimant: &Claimant, name: String, rank: Rank) -> Claim {
 /// Collects the claims on one gateway.
 struct Collector<'a> {
     view: &'a View,
-    /// By `namespace/name` of the Gateway that they are bound to.
+    /// VirtualServices, keyed by the `namespace/name` of the Gateway that they are bound to.
     virtual_services: BTreeMap<String, Vec<(&'a VirtualService, Rc<Claimant>)>>,
     claims: Vec<Claim>,
     ports: Vec<PortUse>,
@@ -162,7 +162,7 @@ impl<'a> Collector<'a> {
                 route.gateway_namespace = Some(key.namespace.clone());
                 route.is_invited = is_offered && (server.listener.is_some() || within != "*");
                 if route.is_invited {
-                    // Only the owner shares a host.
+                    // Only the owner of a host may share it with other namespaces.
                     route.shares.clear();
                 }
                 self.claims.push(route);
@@ -191,8 +191,8 @@ impl<'a> Collector<'a> {
         found
     }
 
-    /// Returns the claims of the VirtualServices that one host entry of a server admits. Those of TLS and TCP routes do
-    /// not depend on the entry: `admitted` has the VirtualServices whose claims an earlier entry has returned.
+    /// Returns the claims of the VirtualServices that one host entry of a server admits. Claims from TLS and TCP routes
+    /// do not depend on the entry, so `admitted` tracks the VirtualServices that an earlier entry has already handled.
     fn istio_routes(
         &self,
         server: &Server,
@@ -229,7 +229,7 @@ impl<'a> Collector<'a> {
                         add(&host.to_ascii_lowercase(), rank.max(rank_of(host)));
                     }
                 } else if !object.spec.tcp.is_empty() {
-                    // A TCP route gets every connection of the server.
+                    // A TCP route receives all of the server's connections.
                     for host in server.connection_hosts() {
                         add(host, rank);
                     }
@@ -256,7 +256,7 @@ impl GatewayOwners {
             ..
         } = collector;
         let privileged = vec![view.mesh.root_namespace.clone(), workload.namespace.clone()];
-        // Ports 80 and 443 are for routing by hostname, whoever came first.
+        // On ports 80 and 443, hostname-based routing takes precedence regardless of which claim came first.
         ports.sort_by_cached_key(|it| {
             let is_usual = match it.shares_with {
                 Some(Traffic::Http) => http.contains(&it.port),
@@ -267,7 +267,7 @@ impl GatewayOwners {
             (!is_privileged, !is_usual, it.rank, it.source.clone())
         });
         let mut displaced = BTreeMap::new();
-        // Of each port, the first use by each namespace and kind of traffic.
+        // For each port, the first use by each namespace and kind of traffic.
         let mut accepted: BTreeMap<u32, BTreeMap<(&str, Option<Traffic>), &PortUse>> =
             BTreeMap::new();
         for new in &ports {
@@ -288,7 +288,7 @@ impl GatewayOwners {
                 ),
             }
         }
-        // A displaced server does not keep the catch-all of its port from those who have the port.
+        // Drop the catch-all claims of displaced servers, so that they do not block the namespaces that hold the port.
         let displaced_names: BTreeSet<(&str, String)> = displaced
             .keys()
             .map(|(source, port)| (source.key.namespace.as_str(), name("*", *port)))
@@ -318,7 +318,7 @@ impl GatewayOwners {
             .unwrap_or_else(|| self.owners.check(namespace, name))
     }
 
-    /// Returns whether a namespace may receive the traffic for a host on a port of the workload.
+    /// Returns true if a namespace may receive the traffic for a host on a port of the workload.
     pub fn permits(&self, view: &View, namespace: &str, host: &str, port: u32) -> bool {
         !self.is_active || {
             let name = name(&host.to_ascii_lowercase(), port);
@@ -326,7 +326,8 @@ impl GatewayOwners {
         }
     }
 
-    /// Removes the hosts that a server may not have. Returns `None` if that leaves nothing of it.
+    /// Removes the hosts that a server is not permitted to use. Returns `None` if it has no hosts left or has lost its
+    /// port.
     pub fn restrict(&self, view: &View, mut server: Server) -> Option<Server> {
         if !self.is_active {
             return Some(server);
@@ -348,7 +349,8 @@ impl GatewayOwners {
         (!server.hosts.is_empty()).then_some(server)
     }
 
-    /// Returns the hosts and wildcards that have an owner. A wider wildcard of another namespace must not get their traffic.
+    /// Returns the hosts and wildcards that have an owner. A broader wildcard of another namespace must not receive
+    /// their traffic.
     pub fn owned_hosts<'a>(&'a self, view: &'a View) -> BTreeSet<&'a str> {
         let assigned = view.ownership.assigned.keys().filter(|_| self.is_active);
         let all = self.owners.names().chain(assigned);
@@ -357,7 +359,7 @@ impl GatewayOwners {
             .collect()
     }
 
-    /// Returns the claims that their namespaces may make.
+    /// Returns the claims that are permitted for their namespaces.
     pub(super) fn permitted_claims<'a>(
         &'a self,
         view: &'a View,

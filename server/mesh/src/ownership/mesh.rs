@@ -1,5 +1,5 @@
-//! The owners of hosts and addresses in the mesh: what a namespace's VirtualServices and ServiceEntries may do to the
-//! sidecars of other namespaces.
+//! Ownership of hosts and addresses for sidecars: limits how a namespace's VirtualServices and ServiceEntries can
+//! affect the sidecars of other namespaces.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,17 +16,19 @@ use crate::service::{ANY_ADDRESS, Origin, Service, Visibility};
 use crate::view::{View, address_range};
 use crate::workload::Role;
 
-/// Services that are told about one wildcard that covers them. `*` covers every Service of the cluster.
+/// Maximum number of Services that get a report about one wildcard that covers them. `*` covers every Service in the
+/// cluster.
 const MAX_REPORTED_PER_WILDCARD: usize = 16;
 
 #[derive(Debug)]
 pub struct MeshOwners {
-    /// Of hosts that are no Service's: by the claims of ServiceEntries, and those on the ingress gateway.
+    /// Owners of hosts that are not Services, based on the claims of ServiceEntries and the claims on the ingress
+    /// gateway.
     external: Owners,
     ingress_hosts: BTreeSet<String>,
-    /// The addresses of ServiceEntries, the earliest claim first.
+    /// The addresses of ServiceEntries, earliest claim first.
     entry_addresses: Vec<(IpRange, Source)>,
-    /// ServiceEntries that would capture connections to others, by address or port.
+    /// ServiceEntries whose addresses or ports would capture connections intended for other destinations.
     capturing: BTreeMap<ObjectKey, (String, DenialReason)>,
 }
 
@@ -90,7 +92,7 @@ impl MeshOwners {
         owners
     }
 
-    /// Returns what a ServiceEntry would capture that is not its own.
+    /// Returns the address or port through which a ServiceEntry would capture traffic that it does not own, if any.
     fn captured_by(&self, view: &View, entry: &Service) -> Option<(String, DenialReason)> {
         if entry.namespace == view.mesh.root_namespace {
             return None;
@@ -98,7 +100,8 @@ impl MeshOwners {
         let by_endpoint =
             entry.is_headless() && !(entry.endpoints.is_empty() && entry.selector.is_empty());
         if entry.address() == ANY_ADDRESS && !by_endpoint {
-            // Without an address or a name on the wire, its listener takes every connection to the port.
+            // Without an address, Host header or SNI to match on, the listener would capture every connection to the
+            // port.
             let opaque = entry.ports.iter().find(|it| {
                 matches!(it.protocol.treatment(), Treatment::Tcp | Treatment::Auto)
                     && !it.protocol.is_tls()
@@ -159,7 +162,7 @@ fn is_exported(visibility: &Visibility, namespace: &str) -> bool {
     }
 }
 
-/// Checks a host below `NAMESPACE.svc.cluster.local`. Returns `None` for any other host.
+/// Checks the ownership of a host under `NAMESPACE.svc.cluster.local`. Returns `None` for any other host.
 pub fn check_service_host(
     view: &View,
     namespace: &str,
@@ -179,7 +182,7 @@ pub fn check_service_host(
     })
 }
 
-/// Returns the full name of a host that is a Service's short name: `web.shop` or `web.shop.svc`.
+/// Expands a Service's short name, `web.shop` or `web.shop.svc`, to its fully qualified name.
 fn expanded(view: &View, host: &str) -> Option<String> {
     if host.ends_with(".svc") {
         return Some(format!("{host}.{CLUSTER_DOMAIN}"));
@@ -206,7 +209,7 @@ fn check(view: &View, namespace: &str, host: &str) -> Result<(), DenialReason> {
     if address_range(host).is_some() {
         return owners.check_address(view, namespace, host);
     }
-    // A name without a dot means a Service in each client's own namespace.
+    // A name without a dot resolves to a Service in each client's own namespace.
     let covers_services = host::matches(host, &format!("*.svc.{CLUSTER_DOMAIN}"));
     if !host.contains('.') || is_too_broad(host) || covers_services {
         return Err(DenialReason::TooBroad);
@@ -223,7 +226,7 @@ fn check(view: &View, namespace: &str, host: &str) -> Result<(), DenialReason> {
     owners.external.check(namespace, host)
 }
 
-/// Returns whether a VirtualService of `namespace` applies to the requests for `host` that a sidecar in `client` sends.
+/// Returns true if a VirtualService in `namespace` applies to requests for `host` from a sidecar in namespace `client`.
 pub fn may_route(view: &View, namespace: &str, client: &str, host: &str) -> bool {
     if !view.ownership.is_enforced || namespace == client || namespace == view.mesh.root_namespace {
         return true;
@@ -234,13 +237,13 @@ pub fn may_route(view: &View, namespace: &str, client: &str, host: &str) -> bool
     !is_clients_entry && check(view, namespace, &host.to_ascii_lowercase()).is_ok()
 }
 
-/// Returns whether a client's own VirtualService for `host` goes before those of other namespaces. It has no effect
-/// elsewhere, so it does not compete with them by age.
+/// Returns true if the client namespace's own VirtualService for `host` takes precedence over those of other
+/// namespaces. Such a VirtualService has no effect elsewhere, so age does not decide.
 pub fn prefers_own_route(view: &View, client: &str, host: &str) -> bool {
     view.ownership.is_enforced && check(view, client, host).is_err()
 }
 
-/// Returns whether an object of `namespace` may capture the connections from `client` to an address or CIDR.
+/// Returns true if an object in `namespace` may capture connections from namespace `client` to an address or CIDR.
 pub fn may_capture(view: &View, namespace: &str, client: &str, address: &str) -> bool {
     !view.ownership.is_enforced
         || namespace == client
@@ -250,7 +253,7 @@ pub fn may_capture(view: &View, namespace: &str, client: &str, address: &str) ->
             .is_ok()
 }
 
-/// Returns whether a proxy in `client` may see a service that is exported to it.
+/// Returns true if a service that is exported to namespace `client` may be visible to a proxy there.
 pub fn is_visible(view: &View, service: &Service, client: &str, role: Role) -> bool {
     if !view.ownership.is_enforced
         || service.origin == Origin::Kubernetes
@@ -324,7 +327,8 @@ pub fn violations(view: &View) -> BTreeSet<Violation> {
     found
 }
 
-/// Returns the objections to a host, and for a wildcard those to the hosts that it covers.
+/// Returns the reasons why a namespace may not use a host. For a wildcard, includes the reasons for the hosts that it
+/// covers.
 fn denial_reasons(view: &View, namespace: &str, host: &str) -> Vec<DenialReason> {
     let mut found: Vec<DenialReason> = check(view, namespace, host).err().into_iter().collect();
     if host::is_wildcard(host) && !found.is_empty() {

@@ -1,4 +1,4 @@
-//! First-claim ownership of hostnames.
+//! Hostname ownership, decided by the earliest claim.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,17 +12,19 @@ pub struct Claim {
     pub source: Source,
     /// A host, a wildcard, or `*:PORT` for all requests to a port that match no other name.
     pub name: String,
-    /// When it came into effect; then when the object itself made it, which can be before its Gateway existed.
+    /// Sort key: when the claim took effect, then when the object itself made it, which can be before its Gateway
+    /// existed.
     pub order: (Rank, Rank),
-    /// It receives the traffic, whereas a Gateway's server only accepts it.
+    /// True for a route, which receives the traffic. False for a Gateway server, which only accepts it.
     pub is_route: bool,
-    /// As a wildcard it also reserves the names below it.
+    /// True if a wildcard claim also reserves the names below it.
     pub reserves_subdomains: bool,
     /// The namespace of the Gateway that a route is attached to.
     pub gateway_namespace: Option<String>,
-    /// That Gateway explicitly offers this name to the route's namespace, so the claim is made in the Gateway's name.
+    /// True if that Gateway explicitly offers this name to the route's namespace. The claim is then attributed to the
+    /// Gateway's namespace.
     pub is_invited: bool,
-    /// Namespaces that may use the name too.
+    /// Other namespaces that may use the name.
     pub shares: Vec<String>,
 }
 
@@ -40,7 +42,7 @@ struct Owner {
     source: Source,
     shared_with: BTreeSet<String>,
     reserves_subdomains: bool,
-    /// Some route has the name. Until then the owner's Gateway admits the first route of any namespace.
+    /// True once a route uses the name. Until then, the owner's Gateway admits the first route from any namespace.
     is_routed: bool,
 }
 
@@ -56,12 +58,13 @@ pub fn is_catch_all(name: &str) -> bool {
     name == "*" || name.starts_with("*:")
 }
 
-/// Returns whether a wildcard is as wide as a top-level domain, which no namespace can own.
+/// Returns true if a wildcard covers a whole top-level domain or more, which no namespace can own.
 pub fn is_too_broad(name: &str) -> bool {
     host::is_wildcard(name) && name.matches('.').count() < 2
 }
 
-/// Returns the entry for a name, or else that of the most specific wildcard above it for which `covers` holds.
+/// Returns the entry for a name, or else the entry of the most specific matching wildcard for which `covers` returns
+/// true.
 fn closest<'a, T>(
     entries: &'a BTreeMap<String, T>,
     name: &str,
@@ -76,7 +79,7 @@ fn closest<'a, T>(
     })
 }
 
-/// Returns the administrator's decision on a name, if there is one.
+/// Checks a namespace against the administrator's assignment of a name. Returns `None` if the name is not assigned.
 pub fn assignment(view: &View, namespace: &str, name: &str) -> Option<Result<(), DenialReason>> {
     let name = if is_catch_all(name) { "*" } else { name };
     let assigned = closest(&view.ownership.assigned, name, |_| true)?;
@@ -139,7 +142,7 @@ impl Owners {
         self.by_name.keys()
     }
 
-    /// Checks a namespace against the first claim on a name. A name without one is free.
+    /// Checks whether the first claim on a name permits a namespace to use it. Any namespace may use an unclaimed name.
     pub fn check(&self, namespace: &str, name: &str) -> Result<(), DenialReason> {
         match self.owner(name) {
             Some(it) if it.namespace != namespace && !includes(&it.shared_with, namespace) => {

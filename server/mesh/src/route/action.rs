@@ -1,4 +1,4 @@
-//! What becomes of a request that a route matches.
+//! Translates VirtualService HTTP routes into Envoy routes and route actions.
 
 use std::collections::BTreeSet;
 
@@ -21,21 +21,21 @@ use crate::workload::{Role, Workload};
 
 use pb::route_action::{ClusterSpecifier, HostRewriteSpecifier};
 
-/// For whom routes are made.
+/// The proxy and listener that routes are generated for.
 pub struct Context<'a> {
     pub view: &'a View,
     pub scope: &'a Scope,
     pub workload: &'a Workload,
-    /// `mesh`, or the gateways that the routes are for.
+    /// `mesh` for sidecars, or the names of the Gateways that the routes are for.
     pub gateways: &'a BTreeSet<String>,
-    /// Of the listener as clients see it.
+    /// The listener's port, as clients see it.
     pub port: u32,
-    /// The listener takes TLS off.
+    /// True if the listener terminates TLS.
     pub tls: bool,
 }
 
 impl Context<'_> {
-    /// Lends one in which the routes of an object are made by themselves.
+    /// Calls `make` with an empty context, for generating an object's routes in isolation.
     pub fn isolated<T>(view: &View, make: impl FnOnce(&Context<'_>) -> T) -> T {
         make(&Context {
             view,
@@ -48,7 +48,7 @@ impl Context<'_> {
     }
 }
 
-/// The routes of a VirtualService in their order; nothing comes after one that matches everything.
+/// Returns a VirtualService's routes in order, up to and including the first catch-all route.
 pub fn routes(routing: &Routing, context: &Context<'_>) -> Vec<pb::Route> {
     let mut routes = Vec::new();
     'all: for http in &routing.spec.http {
@@ -70,7 +70,7 @@ pub fn routes(routing: &Routing, context: &Context<'_>) -> Vec<pb::Route> {
     routes
 }
 
-/// `None` where the match is for other clients, gateways or ports.
+/// Builds the route for one match. Returns `None` if the match applies to other clients, gateways or ports.
 fn route(
     routing: &Routing,
     http: &HttpRoute,
@@ -99,7 +99,8 @@ fn route(
     )
 }
 
-/// The route of an object, by reference and name, whoever the client is.
+/// Translates one HTTP route and match, without checking whether it applies to the client. `reference` and `name`
+/// identify the source object.
 pub fn translate(
     reference: &str,
     name: &str,
@@ -247,7 +248,7 @@ fn weighted(action: &mut pb::RouteAction, several: &[HttpRouteDestination], cont
         clusters.push(cluster);
     }
     if clusters.is_empty() {
-        // Envoy refuses a choice of nothing, and with it all routes of the port.
+        // Envoy rejects an empty list of weighted clusters, and with it all routes of the port.
         action.cluster_specifier = Some(ClusterSpecifier::Cluster(cluster::BLACK_HOLE.to_owned()));
         return;
     }
@@ -280,7 +281,8 @@ fn mirrors(http: &HttpRoute, context: &Context<'_>) -> Vec<pb::route_action::Req
     policies
 }
 
-/// The cluster of a destination: its port, else the only one that its service has, else the listener's.
+/// Returns a destination's cluster name. The port is the destination's, or else the service's only port, or else the
+/// listener's.
 pub fn destination_cluster(destination: &Destination, context: &Context<'_>) -> String {
     let service = service_of(destination, context);
     let port = destination_port(destination, service, context.port);
@@ -313,13 +315,14 @@ fn hash_of(destination: &Destination, context: &Context<'_>) -> Option<Consisten
     rule.policy(port, subset).load_balancer?.consistent_hash
 }
 
-/// The same bound for the deadline that a gRPC client sends; Envoy's newer field does not take part in retries.
+/// Caps the `grpc-timeout` header at the route timeout. Uses the deprecated field because Envoy's newer one is not
+/// applied to retries.
 #[allow(deprecated)]
 pub fn bound_grpc_timeout(action: &mut pb::RouteAction) {
     action.max_grpc_timeout = action.timeout;
 }
 
-/// The proxy answers by itself.
+/// Builds a direct response route with the given status.
 pub fn respond_with(status: u32) -> pb::Route {
     pb::Route {
         action: Some(pb::route::Action::DirectResponse(
@@ -339,7 +342,7 @@ pub fn to_cluster(cluster: String) -> pb::RouteAction {
     }
 }
 
-/// The route of a service that no VirtualService speaks of.
+/// Builds the default route for a service that has no VirtualService.
 pub fn default_route(context: &Context<'_>, service: &Service, port: &Port) -> pb::Route {
     let mut action = to_cluster(cluster::name(port.number, "", &service.host));
     action.timeout = no_timeout();
@@ -375,8 +378,8 @@ pub fn default_route(context: &Context<'_>, service: &Service, port: &Port) -> p
     }
 }
 
-/// The route from a sidecar to its application: no time limit, and a second try only where the application has
-/// closed the connection before it saw the request.
+/// Builds the route from a sidecar to its application. It has no timeout, and retries only if the application closed
+/// the connection before receiving the request.
 pub fn inbound_route(cluster: String, operation: String, grpc: bool) -> pb::Route {
     let mut action = to_cluster(cluster);
     action.timeout = no_timeout();
@@ -400,7 +403,7 @@ pub fn inbound_route(cluster: String, operation: String, grpc: bool) -> pb::Rout
     }
 }
 
-/// What traces call it.
+/// Returns the operation name used for the route's trace spans.
 fn operation(route: &pb::Route, routing: &str, port: u32) -> String {
     use pb::route_match::PathSpecifier;
     let path = match route
@@ -422,7 +425,7 @@ fn operation(route: &pb::Route, routing: &str, port: u32) -> String {
     format!("{routing}:{port}{path}")
 }
 
-/// Changes of headers in Envoy's form.
+/// Header mutations in Envoy's representation.
 #[derive(Default)]
 struct HeaderChanges {
     request_add: Vec<core::HeaderValueOption>,
@@ -432,7 +435,7 @@ struct HeaderChanges {
     authority: Option<String>,
 }
 
-/// Pseudo-headers and the host are not changed as headers are.
+/// Returns true for pseudo-headers and `Host`, which header operations cannot modify directly.
 fn is_internal(name: &str) -> bool {
     name.starts_with(':') || name.eq_ignore_ascii_case("host")
 }

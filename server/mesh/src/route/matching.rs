@@ -1,4 +1,4 @@
-//! What of a request a route looks at.
+//! Translates VirtualService match conditions into Envoy route matches.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,7 @@ use crate::view::selects;
 
 use pb::route_match::PathSpecifier;
 
-/// Every request.
+/// Returns a match for every request.
 pub fn match_any() -> pb::RouteMatch {
     pb::RouteMatch {
         path_specifier: Some(PathSpecifier::Prefix("/".to_owned())),
@@ -18,7 +18,7 @@ pub fn match_any() -> pb::RouteMatch {
     }
 }
 
-/// Whether nothing can come after a route with this match.
+/// Returns true if the match accepts every request, which makes later routes unreachable.
 pub fn is_catch_all(matched: &pb::RouteMatch) -> bool {
     let any_path = match &matched.path_specifier {
         Some(PathSpecifier::Prefix(prefix)) => prefix == "/",
@@ -31,7 +31,8 @@ pub fn is_catch_all(matched: &pb::RouteMatch) -> bool {
         && matched.dynamic_metadata.is_empty()
 }
 
-/// Whether a client in a namespace with these labels, or behind one of these gateways, is meant.
+/// Returns true if the match applies to one of these gateways or, if it names none, to a client with this namespace and
+/// labels.
 pub fn source_matches(
     matched: &HttpMatchRequest,
     labels: &BTreeMap<String, String>,
@@ -60,7 +61,7 @@ pub fn route_match(matched: &HttpMatchRequest) -> pb::RouteMatch {
         }
         let mut matcher = header(name, value);
         matcher.invert_match = true;
-        // A header that is absent differs from every value.
+        // Treat a missing header as empty, so that it satisfies the inverted value match.
         matcher.treat_missing_header_as_empty = string_match(value).is_some();
         out.headers.push(matcher);
     }
@@ -96,7 +97,7 @@ pub fn route_match(matched: &HttpMatchRequest) -> pb::RouteMatch {
     out
 }
 
-/// `None` where the name is a header's.
+/// Builds a matcher for a pseudo-header that names a JWT claim. Returns `None` for an ordinary header name.
 fn claim(name: &str, value: &StringMatch, invert: bool) -> Option<matcher::MetadataMatcher> {
     let path = claim_of_header(name)?;
     let wanted = string_match(value).unwrap_or_else(|| wildcard_match("*"));

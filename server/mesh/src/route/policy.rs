@@ -1,4 +1,4 @@
-//! Policies of routes: retries, faults, CORS, redirects, direct responses, keys of consistent hashing.
+//! Translates route policies: retries, fault injection, CORS, redirects, direct responses and consistent hash keys.
 
 use base64::Engine;
 use trireme_model::istio::{
@@ -18,16 +18,17 @@ use extensions::filters::http::{cors::v3 as cors_filter, fault::v3 as fault_filt
 pub const FAULT_FILTER: &str = "envoy.filters.http.fault";
 pub const CORS_FILTER: &str = "envoy.filters.http.cors";
 
-/// Istio's policy where none is written.
+/// Istio's default retry conditions.
 const DEFAULT_RETRY_ON: &str =
     "connect-failure,refused-stream,unavailable,cancelled,retriable-status-codes";
 const DEFAULT_RETRIES: u32 = 2;
-/// How often another host is looked for that was not tried before.
+/// Maximum number of attempts to select a host that has not been tried yet.
 const HOST_SELECTION_ATTEMPTS: i64 = 5;
 const INBOUND_RETRY_ON: &str = "reset-before-request";
 const STATUS_CODES: &str = "retriable-status-codes";
 
-/// `None` where retries are turned off. With consistent hashing a retry stays with its host.
+/// Builds a retry policy, or returns `None` if retries are disabled. With consistent hashing, a retry goes to the same
+/// host.
 pub fn retry(retries: Option<&HttpRetry>, hashed: bool) -> Option<pb::RetryPolicy> {
     let mut policy = pb::RetryPolicy {
         retry_on: DEFAULT_RETRY_ON.to_owned(),
@@ -98,7 +99,7 @@ pub fn inbound_retry() -> pb::RetryPolicy {
     }
 }
 
-/// Conditions and status codes, which Istio lets stand in one list.
+/// Splits Istio's `retryOn` list into Envoy retry conditions and status codes.
 fn retry_on(text: &str) -> (String, Vec<u32>) {
     let mut conditions = Vec::new();
     let mut codes = Vec::new();
@@ -114,7 +115,7 @@ fn retry_on(text: &str) -> (String, Vec<u32>) {
     (conditions.join(","), codes)
 }
 
-/// `None` where there is nothing that Envoy knows.
+/// Builds the fault filter configuration. Returns `None` if the policy has no delay or abort that Envoy supports.
 pub fn fault(fault: &HttpFaultInjection) -> Option<fault_filter::HttpFault> {
     let delay = fault.delay.as_ref().and_then(|it| {
         Some(delay::FaultDelay {
@@ -163,7 +164,7 @@ pub fn cors(cors: &CorsPolicy) -> cors_filter::CorsPolicy {
     }
 }
 
-/// `None` for a code that Envoy cannot redirect with.
+/// Builds a redirect action. Returns `None` if Envoy does not support the status code.
 pub fn redirect(redirect: &HttpRedirect, port: u32, tls: bool) -> Option<pb::RedirectAction> {
     use pb::redirect_action::{
         PathRewriteSpecifier, RedirectResponseCode as Code, SchemeRewriteSpecifier,
@@ -207,7 +208,7 @@ pub fn direct_response(response: &HttpDirectResponse) -> pb::DirectResponseActio
         let engine = base64::engine::general_purpose::STANDARD;
         match (&body.string, &body.bytes) {
             (Some(text), _) => Some(Specifier::InlineString(text.clone())),
-            // What is no Base64 validation has refused.
+            // Admission has already rejected invalid Base64.
             (None, Some(bytes)) => Some(Specifier::InlineBytes(engine.decode(bytes).ok()?)),
             (None, None) => None,
         }
@@ -222,7 +223,7 @@ pub fn direct_response(response: &HttpDirectResponse) -> pb::DirectResponseActio
     }
 }
 
-/// What of a request chooses its host; `None` where the rule names nothing.
+/// Builds the hash policy for consistent hashing. Returns `None` if the rule specifies no hash key.
 pub fn hash(hash: &ConsistentHash) -> Option<pb::route_action::HashPolicy> {
     use pb::route_action::hash_policy::{
         ConnectionProperties, Cookie, CookieAttribute, Header, PolicySpecifier, QueryParameter,

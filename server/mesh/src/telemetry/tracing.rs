@@ -1,4 +1,4 @@
-//! Which requests are traced, and who gets their spans.
+//! Tracing configuration: sampling, custom tags and the span exporter.
 
 use std::collections::BTreeMap;
 
@@ -16,12 +16,13 @@ use crate::workload::Workload;
 
 use hcm::http_connection_manager::Tracing;
 
-/// Istio's, where nobody says.
+/// Istio's default sampling percentage.
 const DEFAULT_SAMPLING_PERCENT: f64 = 1.0;
-/// OpenTelemetry's, for one export.
+/// OpenTelemetry's default export timeout.
 const EXPORT_TIMEOUT_SECONDS: u64 = 10;
 
-/// Each field is that of the nearest level that has it. Without a provider, spans go to the servers.
+/// Returns the effective tracing configuration. Each field comes from the most specific level that sets it. Without a
+/// provider, spans are sent to the Trireme servers.
 pub fn of(
     view: &View,
     workload: &Workload,
@@ -81,7 +82,7 @@ fn exporter(
     service_ref: &ProviderService<'_>,
     workload: &Workload,
 ) -> trace::tracing::Http {
-    // By labels alone: workloads with the same ones share their listeners.
+    // Derive the name from labels only, because workloads with the same labels share their listeners.
     let (service, _) = canonical(&workload.labels, "istio-proxy");
     let timeout = Duration::from_secs(EXPORT_TIMEOUT_SECONDS);
     let http_service = collector.http.as_ref().map(|http| {

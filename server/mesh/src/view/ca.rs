@@ -1,43 +1,44 @@
-//! Who signs the certificates of workloads, and who is believed.
+//! The mesh CA, which signs workload certificates, and the trust bundle.
 
 use k8s_openapi::api::core::v1 as core;
 
 use super::View;
 use crate::invalidation::{Invalidation, Types};
 
-/// Who signs what workloads show each other, in PEM.
+/// A CA that signs workload certificates. Certificates and keys are PEM-encoded.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SigningCa {
     pub certificate: Vec<u8>,
     pub private_key: Vec<u8>,
-    /// Between the two, where it is not a root itself.
+    /// The intermediate certificates between the CA and its root, if the CA is not itself a root.
     pub chain: Vec<u8>,
-    /// Who is believed.
+    /// The root certificates that workloads must trust for this CA.
     pub roots: Vec<u8>,
-    /// Every proxy has had time to hear of it.
+    /// True once every proxy has had time to receive this CA's roots.
     pub in_use: bool,
 }
 
-/// On the Secret of an authority: from then on workloads show certificates, and are asked for them.
+/// Annotation that activates the CA in a Secret. From then on, workloads present certificates and peers may require
+/// them.
 pub const CA_IN_USE_ANNOTATION: &str = "mesh.trireme.io/in-use";
 
-/// The Secret of our own authority.
+/// Name of the Secret with the built-in, self-signed CA.
 pub const SELF_SIGNED_CA_SECRET: &str = "istio-ca-secret";
 
-/// The Secret of one that users bring.
+/// Name of the Secret with a user-supplied (plug-in) CA.
 pub const PLUG_IN_CA_SECRET: &str = "cacerts";
 
-/// In the order in which they count.
+/// The CA Secrets, in order of precedence.
 pub(super) const CA_SECRETS: [&str; 2] = [PLUG_IN_CA_SECRET, SELF_SIGNED_CA_SECRET];
 
 impl View {
-    /// The authority that signs now. One that comes beside another waits until it is in use.
+    /// Returns the CA that currently signs. A CA added alongside another one signs only after it is marked as in use.
     pub fn signing_ca(&self) -> Option<&SigningCa> {
         let all = CA_SECRETS.iter().filter_map(|name| self.cas.get(*name));
         all.min_by_key(|it| !it.in_use)
     }
 
-    /// Everybody who is believed: who comes in the place of another is so before he signs.
+    /// Returns the roots of all CAs. During rotation, the new CA is therefore trusted before it starts signing.
     pub fn trust_bundle(&self) -> Vec<u8> {
         let mut all = Vec::new();
         for ca in self.cas.values() {
@@ -47,14 +48,15 @@ impl View {
         all
     }
 
-    /// Whether workloads know each other by certificates.
+    /// Returns true if workloads are issued certificates and can authenticate each other.
     pub fn issues_identities(&self) -> bool {
-        // Ours goes only after that, and what is written anew in its place lacks the mark for a moment.
+        // The built-in CA is deleted only after the plug-in CA is in use, but a rewritten `cacerts` Secret briefly
+        // lacks the annotation.
         let is_replaced = self.cas.keys().eq([PLUG_IN_CA_SECRET]);
         is_replaced || self.cas.values().any(|it| it.in_use)
     }
 
-    /// Takes in a Secret of the mesh's authority.
+    /// Applies a change to one of the mesh CA Secrets.
     pub(super) fn update_ca(&mut self, name: &str, secret: Option<&core::Secret>) -> Invalidation {
         let data = secret.and_then(|secret| secret.data.as_ref());
         let take = |name: &str| Some(data?.get(name)?.0.clone());
@@ -83,7 +85,7 @@ impl View {
             types: match (before.as_ref() == self.cas.get(name), had == has) {
                 (true, _) => Types::NONE,
                 (false, true) => Types::SECRETS,
-                // With the first one everything is secured.
+                // Whether a CA exists and is in use determines if mTLS is enabled, which affects every resource type.
                 (false, false) => Types::ALL,
             },
             conditions: had != has,

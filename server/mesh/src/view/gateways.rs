@@ -1,4 +1,4 @@
-//! The objects of the Gateway API, and what is made for its Gateways.
+//! The view of Gateway API objects and of the objects generated for Gateways.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use super::ingress::GATEWAY_TYPES;
 use super::{MeshError, Typed, View, changed, read};
 use crate::invalidation::Invalidation;
 
-/// On what is made for a Gateway: a digest of what it is to be.
+/// Annotation on generated objects that holds a digest of their desired state.
 pub const DIGEST_ANNOTATION: &str = "gateway.trireme.io/digest";
 
 #[derive(Debug, Default)]
@@ -23,14 +23,15 @@ pub struct GatewayApi {
     http_routes: Typed<Route>,
     grpc_routes: Typed<Route>,
     tls_routes: Typed<Route>,
-    /// All Deployments, Services and accounts, whose names are taken; whole, those that were made for a Gateway.
+    /// All Deployments, Services and ServiceAccounts, for detecting name conflicts. The full object is kept only if it
+    /// was generated for a Gateway.
     pub parts: BTreeMap<(Kind, ObjectKey), Option<Value>>,
-    /// Where each Service of the type LoadBalancer is reached.
+    /// The external addresses of each Service of type LoadBalancer.
     pub load_balancers: BTreeMap<ObjectKey, Vec<String>>,
 }
 
 impl GatewayApi {
-    /// All routes, each with its kind.
+    /// Returns all routes, each with its kind.
     pub fn routes(&self) -> Vec<(&'static Kind, &Route)> {
         let all = [
             (kinds::HTTP_ROUTE, &self.http_routes),
@@ -42,7 +43,7 @@ impl GatewayApi {
             .collect()
     }
 
-    /// Whether some listener names a Secret.
+    /// Returns true if some listener refers to the Secret.
     pub(super) fn references_secret(&self, secret: &ObjectKey) -> bool {
         self.gateways.values().any(|gateway| {
             let tls = gateway
@@ -72,14 +73,15 @@ impl GatewayApi {
             "TLSRoute" => changed(&mut self.tls_routes, key, read(kind, key, value)?),
             _ => false,
         };
-        // Statuses name the generation, whatever has changed in it.
+        // Always recompute conditions, because `observedGeneration` must follow any change to the spec.
         Ok(Invalidation {
             conditions: true,
             ..Invalidation::when(changed, GATEWAY_TYPES)
         })
     }
 
-    /// Takes in an object of any kind; whether that may make a difference to the status of a Gateway.
+    /// Records a Service, Deployment or ServiceAccount and ignores other kinds. Returns true if the change may affect a
+    /// Gateway's status.
     pub(super) fn update_part(
         &mut self,
         kind: &Kind,
@@ -116,7 +118,8 @@ impl GatewayApi {
 }
 
 impl View {
-    /// Listeners choose routes by the labels of namespaces, and policies name them.
+    /// Applies a Namespace change. Listeners select routes by namespace labels, and policies refer to namespaces by
+    /// name.
     pub(super) fn update_namespace(
         &mut self,
         name: &str,

@@ -1,4 +1,4 @@
-//! Ingresses, their classes, and where they are reached.
+//! The view of Ingresses, IngressClasses and the ingress gateway's addresses.
 
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::api::networking::v1 as networking;
@@ -10,9 +10,9 @@ use super::{ConfigEq, Credential, View, changed};
 use crate::invalidation::{Invalidation, Types};
 use crate::mesh_config::NAMESPACE;
 
-/// The Service, in [`NAMESPACE`], of the gateway that serves them.
+/// Name of the ingress gateway's Service in [`NAMESPACE`].
 pub const INGRESS_GATEWAY_SERVICE: &str = "istio-ingressgateway";
-/// What they are part of.
+/// The resource types that an Ingress affects.
 pub(super) const GATEWAY_TYPES: Types = Types::ROUTES.union(Types::LISTENERS).union(Types::SECRETS);
 
 impl ConfigEq for networking::Ingress {
@@ -76,7 +76,7 @@ impl View {
         }
     }
 
-    /// Takes the addresses of the gateway's Service; whether they are others than before.
+    /// Records the addresses of the ingress gateway's Service. Returns true if they changed.
     pub(super) fn update_ingress_addresses(
         &mut self,
         key: &ObjectKey,
@@ -97,13 +97,13 @@ impl View {
         changed
     }
 
-    /// A Secret that has a certificate to show.
+    /// Returns the credential in a Secret, if it contains a certificate.
     pub fn certificate(&self, secret: &ObjectKey) -> Option<&Credential> {
         let found = self.credentials.get(secret).map(|it| it.as_ref());
         found.filter(|it| !it.certificate.is_empty())
     }
 
-    /// Whether some Ingress is to show the certificate of a Secret.
+    /// Returns true if some Ingress uses the Secret for TLS.
     pub(super) fn is_ingress_secret(&self, secret: &ObjectKey) -> bool {
         let in_namespace = self.ingresses.iter();
         let mut in_namespace = in_namespace.filter(|(key, _)| key.namespace == secret.namespace);

@@ -17,7 +17,7 @@ use crate::invalidation::{Invalidation, Types};
 use crate::ownership::{Cache, Settings, Source, shares};
 use crate::routing::MESH_GATEWAY;
 
-/// Parses a CIDR, or an address as the CIDR that contains only it.
+/// Parses a CIDR, or an IP address as a single-address CIDR.
 pub fn address_range(text: &str) -> Option<IpRange> {
     match text.parse::<IpAddr>() {
         Ok(IpAddr::V4(address)) => format!("{address}/32").parse().ok(),
@@ -27,7 +27,7 @@ pub fn address_range(text: &str) -> Option<IpRange> {
 }
 
 impl View {
-    /// Reads the cluster's settings, if this is the Namespace that has them.
+    /// Updates the cluster's settings if this is the Namespace that holds them.
     pub(super) fn update_settings(
         &mut self,
         name: &str,
@@ -47,7 +47,7 @@ impl View {
         Invalidation::when(changed, Types::ALL)
     }
 
-    /// Returns whether the Service as an owner of hosts has changed.
+    /// Updates a Service's ownership information. Returns true if it changed.
     pub(super) fn update_service_owner(
         &mut self,
         key: &ObjectKey,
@@ -88,7 +88,7 @@ impl View {
         Invalidation::when(changed, Types::LISTENERS.union(Types::ROUTES))
     }
 
-    /// Returns whether a change of this object can change the owner of a host.
+    /// Returns true if a change to this object can change the owner of a host.
     pub(super) fn claims_hosts(&self, kind: &Kind, key: &ObjectKey) -> bool {
         match kind == kinds::VIRTUAL_SERVICE {
             true => self
@@ -99,7 +99,8 @@ impl View {
         }
     }
 
-    /// Drops the cached owners after a change. A new owner changes what the objects of other namespaces contribute.
+    /// Clears the cached owners after a change. A new owner also changes the configuration that objects in other
+    /// namespaces contribute.
     pub(super) fn invalidate_owners(
         &mut self,
         claims_hosts: bool,

@@ -1,4 +1,4 @@
-//! What of a pod the mesh needs.
+//! The subset of a pod's fields that the mesh uses.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,30 +13,30 @@ pub struct Pod {
     pub namespace: String,
     pub labels: BTreeMap<String, String>,
     pub address: String,
-    /// Of the other family.
+    /// The pod's IP in the secondary family, if it is dual-stack.
     pub second_address: Option<String>,
     pub node: String,
     pub service_account: String,
-    /// Of the Deployment or whatever made it.
+    /// The name of the Deployment or other workload that owns the pod.
     pub workload: String,
     /// Named container ports.
     pub ports: BTreeMap<String, u32>,
-    /// Neither finished nor without an address.
+    /// True if the pod has an IP and has not terminated.
     pub live: bool,
     pub ready: bool,
-    /// A sidecar is in it, its node's proxy serves it, or it is a gateway.
+    /// True if the pod has a sidecar, is served by its node's ambient proxy, or is a gateway.
     pub meshed: bool,
-    /// What comes to the application comes through a proxy, its own or its node's.
+    /// True if inbound traffic passes through a proxy, either a sidecar or the node's ambient proxy.
     pub sidecar: bool,
-    /// Its spec runs the proxy as a gateway.
+    /// True if the pod's spec runs the proxy as a gateway.
     pub gateway: bool,
-    /// Ports that interception takes; absent is all of them.
+    /// The inbound ports that are intercepted. `None` means all ports.
     pub intercepted_ports: Option<BTreeSet<u32>>,
-    /// Ports that interception leaves alone.
+    /// The inbound ports that are excluded from interception.
     pub excluded_ports: BTreeSet<u32>,
 }
 
-/// Where a pod says which ports its proxy takes, and which it leaves alone.
+/// Pod annotations that include inbound ports in interception or exclude them.
 const INCLUDED_PORTS: &str = "traffic.sidecar.istio.io/includeInboundPorts";
 const EXCLUDED_PORTS: &str = "traffic.sidecar.istio.io/excludeInboundPorts";
 
@@ -62,9 +62,10 @@ impl Pod {
                 ports.entry(name.clone()).or_insert(number);
             }
         }
-        // By its node's word, not by a label: clients must not speak TLS to a pod where nobody does.
+        // Rely on the node's report instead of a label, because clients must not use mTLS to a pod that no proxy
+        // serves.
         let is_ambient = ambient::is_redirected(pod);
-        // The node's proxy takes every port.
+        // The ambient proxy intercepts every port, so the annotations do not apply.
         let annotations = pod.metadata.annotations.as_ref().filter(|_| !is_ambient);
         let annotation = |name: &str| annotations.and_then(|all| all.get(name));
         let address = status.and_then(|it| it.pod_ip.clone()).unwrap_or_default();
@@ -99,7 +100,7 @@ impl Pod {
         }
     }
 
-    /// Whether what comes to this port comes through a proxy.
+    /// Returns true if inbound traffic to this port passes through a proxy.
     pub fn is_behind_proxy(&self, port: u32) -> bool {
         let is_intercepted = self
             .intercepted_ports
@@ -108,7 +109,7 @@ impl Pod {
         self.sidecar && is_intercepted && !self.excluded_ports.contains(&port)
     }
 
-    /// What its labels say of where it is, in Istio's spelling with dots for slashes.
+    /// Returns the locality from the pod's `istio-locality` label, which uses dots instead of slashes.
     pub fn own_locality(&self) -> Option<Locality> {
         let text = self.labels.get(LOCALITY_LABEL)?;
         Some(Locality::parse(&text.replace('.', "/")))
@@ -123,7 +124,7 @@ fn is_gateway(spec: &core::PodSpec) -> bool {
     proxies.any(|it| !has_sidecar(spec) || it.args.iter().flatten().any(|it| it == "router"))
 }
 
-/// Beside an application; alone it is a gateway.
+/// Returns true if the proxy container runs next to an application. A proxy that runs alone is a gateway.
 fn has_sidecar(spec: &core::PodSpec) -> bool {
     let mut before = spec.init_containers.iter().flatten();
     let main = &spec.containers;
@@ -131,7 +132,8 @@ fn has_sidecar(spec: &core::PodSpec) -> bool {
         || (main.len() > 1 && main.iter().any(|it| it.name == PROXY_CONTAINER))
 }
 
-/// Istio's canonical name and revision of a workload: by its own labels, then by Kubernetes' and `app`/`version`.
+/// Returns a workload's Istio canonical name and revision: from Istio's labels, or else from the `app.kubernetes.io`
+/// labels, or else from `app` and `version`.
 pub fn canonical(labels: &BTreeMap<String, String>, workload: &str) -> (String, String) {
     let first = |names: [&str; 3], otherwise: &str| {
         let mut found = names.iter().filter_map(|name| labels.get(*name));

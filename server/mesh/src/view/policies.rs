@@ -1,4 +1,4 @@
-//! What says who is heard, who may, and what is told of it.
+//! The view of authentication policies, authorization policies, Telemetry resources and cached JWKS.
 
 use k8s_openapi::api::core::v1 as core;
 use serde_json::Value;
@@ -13,7 +13,7 @@ use crate::jwks::{CachedJwks, SECRET_TYPE};
 use crate::mesh_config::NAMESPACE;
 use crate::workload::Workload;
 
-/// Who takes what, and what others send there.
+/// The resource types that mTLS settings affect: listeners on the server, and clusters and endpoints on clients.
 const MTLS_TYPES: Types = Types::LISTENERS
     .union(Types::ENDPOINTS)
     .union(Types::CLUSTERS);
@@ -25,7 +25,7 @@ pub fn in_namespace<'a, T>(objects: &'a Typed<T>, namespace: &str) -> impl Itera
 }
 
 impl View {
-    /// Those of the root namespace and of its own that are for a workload.
+    /// Returns the objects in the root namespace and the workload's namespace that apply to the workload.
     pub(crate) fn targeting<'a, S: Default + Targeted>(
         &self,
         objects: &'a Typed<Object<S>>,
@@ -76,7 +76,7 @@ impl View {
         })
     }
 
-    /// Takes in a Secret, if it has or had the keys of an issuer.
+    /// Applies a change to a JWKS Secret. Returns `None` if the Secret is not one and was not one before.
     pub(super) fn update_jwks(
         &mut self,
         key: &ObjectKey,

@@ -1,4 +1,4 @@
-//! All services by host, by what they come from, and by what they select.
+//! The service registry: all services, indexed by host, source object and selector.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,27 +7,27 @@ use trireme_controllers::ObjectKey;
 
 use crate::service::{Origin, Service, Visibility};
 
-/// See the module's page.
+/// All services of the mesh, indexed by host, source object and selector.
 #[derive(Debug, Default)]
 pub struct Registry {
     by_source: BTreeMap<(Origin, ObjectKey), Vec<Arc<Service>>>,
-    /// For each host, the one that counts first: Kubernetes' before entries, then the oldest.
+    /// The services for each host in order of precedence: Kubernetes Services before ServiceEntries, then oldest first.
     by_host: BTreeMap<String, Vec<Arc<Service>>>,
     /// Services that select pods or WorkloadEntries.
     selecting: SelectorIndex,
-    /// Of those, ServiceEntries.
+    /// The subset of `selecting` that comes from ServiceEntries.
     entries_selecting: SelectorIndex,
-    /// For services without an `exportTo`.
+    /// The default visibility for services without `exportTo`.
     default_export_to: Vec<String>,
 }
 
-/// Services with a selector by namespace and the first label that they ask for, so that what selects a pod is found
-/// by the pod's labels, and not by a look at every service beside it.
+/// Index of services by namespace and by the first label of their selector. It finds the services that select a pod
+/// from the pod's labels, without scanning the whole namespace.
 #[derive(Debug, Default)]
 struct SelectorIndex(BTreeMap<String, BTreeMap<(String, String), Vec<Arc<Service>>>>);
 
 impl SelectorIndex {
-    /// One that selects nothing is left out.
+    /// Adds a service to the index, unless its selector is empty.
     fn insert(&mut self, service: &Arc<Service>) {
         let Some((name, value)) = service.selector.first_key_value() else {
             return;
@@ -50,7 +50,7 @@ impl SelectorIndex {
         }
     }
 
-    /// Those that fit the labels, the one that counts first before the others.
+    /// Returns the services whose selector matches the labels, in order of precedence.
     fn matching(&self, namespace: &str, labels: &BTreeMap<String, String>) -> Vec<&Arc<Service>> {
         let Some(in_namespace) = self.0.get(namespace) else {
             return Vec::new();
@@ -72,7 +72,7 @@ fn rank(service: &Service) -> impl Ord + '_ {
 }
 
 impl Registry {
-    /// Puts the services of one object in the place of those it had; whether that makes a difference.
+    /// Replaces the services that one object defines. Returns true if they changed.
     pub fn replace(&mut self, origin: Origin, key: &ObjectKey, mut services: Vec<Service>) -> bool {
         for service in services.iter_mut().filter(|it| !it.has_export_to) {
             service.visibility = Visibility::read(
@@ -113,7 +113,7 @@ impl Registry {
         true
     }
 
-    /// Says where services are seen that do not say so themselves.
+    /// Sets the default visibility for services that do not specify `exportTo`.
     pub fn set_default_export_to(&mut self, to: &[String]) {
         if self.default_export_to != to {
             self.default_export_to = to.to_vec();
@@ -127,7 +127,7 @@ impl Registry {
         }
     }
 
-    /// Every host and the services of that name, by host.
+    /// Returns every host with its services, sorted by host.
     pub fn all(&self) -> impl Iterator<Item = (&String, &Vec<Arc<Service>>)> {
         self.by_host.iter()
     }
@@ -136,12 +136,12 @@ impl Registry {
         self.by_host.get(host).map_or(&[], Vec::as_slice)
     }
 
-    /// The service of that name that a namespace sees.
+    /// Returns the service with this host that is visible in a namespace.
     pub fn visible(&self, host: &str, namespace: &str) -> Option<&Arc<Service>> {
         self.visible_if(host, namespace, |_| true)
     }
 
-    /// Like [`Registry::visible`], among the services for which `is_permitted` holds.
+    /// Like [`Registry::visible`], but considers only services for which `is_permitted` returns true.
     pub fn visible_if(
         &self,
         host: &str,
@@ -151,7 +151,7 @@ impl Registry {
         pick_visible(self.for_host(host), namespace, &is_permitted)
     }
 
-    /// All that a namespace sees and for which `is_permitted` holds, by host.
+    /// Returns all services that are visible in a namespace and for which `is_permitted` returns true, sorted by host.
     pub fn all_visible<'a>(
         &'a self,
         namespace: &'a str,
@@ -169,7 +169,7 @@ impl Registry {
             .map_or(&[], Vec::as_slice)
     }
 
-    /// Services of a namespace whose selector fits the labels.
+    /// Returns the services in a namespace whose selector matches the labels.
     pub fn selecting(
         &self,
         namespace: &str,
@@ -178,7 +178,7 @@ impl Registry {
         self.selecting.matching(namespace, labels)
     }
 
-    /// ServiceEntries of a namespace whose selector fits the labels.
+    /// Returns the ServiceEntries in a namespace whose selector matches the labels.
     pub fn entries_selecting(
         &self,
         namespace: &str,
@@ -188,7 +188,7 @@ impl Registry {
     }
 }
 
-/// Of the services of one host, the one that a namespace sees: its own before others.
+/// Selects the service that is visible in a namespace from those that share a host, preferring the namespace's own.
 fn pick_visible<'a>(
     services: &'a [Arc<Service>],
     namespace: &str,
@@ -201,7 +201,7 @@ fn pick_visible<'a>(
         .or_else(|| services.iter().find(is_visible))
 }
 
-/// Whether every label that is asked for is there. An empty selector selects everything.
+/// Returns true if `labels` contains every label of the selector. An empty selector matches everything.
 pub fn selects(selector: &BTreeMap<String, String>, labels: &BTreeMap<String, String>) -> bool {
     selector
         .iter()

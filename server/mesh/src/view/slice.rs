@@ -1,4 +1,4 @@
-//! What of an EndpointSlice the mesh needs.
+//! The subset of an EndpointSlice's fields that the mesh uses.
 
 use k8s_openapi::api::discovery::v1 as discovery;
 use trireme_controllers::ObjectKey;
@@ -19,7 +19,7 @@ pub struct Slice {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SliceEndpoint {
     pub address: String,
-    /// Takes new connections.
+    /// True if the endpoint accepts new connections.
     pub ready: bool,
     pub node: String,
     pub zone: String,
@@ -28,7 +28,7 @@ pub struct SliceEndpoint {
 }
 
 impl Slice {
-    /// `None` for a slice of no service.
+    /// Converts an EndpointSlice. Returns `None` if it does not belong to a Service.
     pub fn read(slice: &discovery::EndpointSlice) -> Option<Slice> {
         let namespace = slice.metadata.namespace.clone().unwrap_or_default();
         let service = slice.metadata.labels.as_ref()?.get(SERVICE_NAME_LABEL)?;

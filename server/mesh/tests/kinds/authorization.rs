@@ -1,4 +1,4 @@
-//! Who may speak with whom: AuthorizationPolicies, as a proxy judges by them.
+//! Tests for AuthorizationPolicy, evaluated with the proxy's RBAC engine.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -12,7 +12,7 @@ use trireme_xds::parse::{self, Parsed};
 
 const BASE: &str = include_str!("../golden/base.yaml");
 
-/// What `app=reviews` in `default` takes on its port 9080, with these policies.
+/// Returns the inbound filter chains of `app=reviews` in `default` under these policies.
 fn chains(policies: &str) -> Vec<FilterChain> {
     let mesh = mesh(&format!("{BASE}\n---\n{policies}"));
     let server = workload("sidecar default app=reviews");
@@ -43,7 +43,7 @@ const OTHER: Client = Client {
     address: "10.2.0.1",
 };
 
-/// Whether a client may; of requests it is `METHOD PATH`, and nothing of bytes.
+/// Returns true if the client is allowed. `request` is `METHOD PATH` for HTTP, or empty for a TCP connection.
 fn is_allowed(chains: &[FilterChain], client: &Client, request: &str) -> bool {
     let certificate = PeerCertificate {
         forwarded: http::HeaderValue::from_static(""),
@@ -88,7 +88,7 @@ fn is_allowed(chains: &[FilterChain], client: &Client, request: &str) -> bool {
         })
         .collect();
     assert!(!verdicts.is_empty(), "{request}");
-    // Whatever way he takes.
+    // Every filter chain that the client could use must give the same verdict.
     assert!(
         verdicts.iter().all(|it| *it == verdicts[0]),
         "{request}: {verdicts:?}"
@@ -133,7 +133,7 @@ spec:
             (&WEB, "POST /reviews/7", false),
             (&WEB, "GET /admin", false),
             (&OTHER, "GET /reviews/7", false),
-            // What is no request has neither method nor path.
+            // A TCP connection has no method or path, so the rule cannot match.
             (&WEB, "", false),
         ],
     );
@@ -169,7 +169,7 @@ spec: {action: DENY, rules: [{to: [{operation: {methods: [DELETE]}}], when: [{ke
             (&OTHER, "GET /", false),
             (&OTHER, "", false),
             (&WEB, "DELETE /", false),
-            // The rest of the rule holds for what is no request.
+            // On TCP, the rule's remaining fields still apply.
             (&WEB, "", false),
         ],
     );

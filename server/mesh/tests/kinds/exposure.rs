@@ -1,10 +1,11 @@
-//! Ingresses that must not be served, and host ownership. In the scenarios, `default` owns and `away` intrudes.
+//! Scenario tests for Ingresses that must not be served and for host ownership. In the scenarios, namespace `default`
+//! is the owner and `away` makes the conflicting claims.
 
 use trireme_model::ingress::is_access_control;
 
 use crate::{file, scenarios};
 
-/// Abbreviations in the scenarios.
+/// Abbreviations that are expanded in the scenario files.
 const MACROS: [(&str, &str); 10] = [
     (
         "$ENFORCED",

@@ -1,4 +1,4 @@
-//! What objects do to requests, from their admission to the proxy's own decision.
+//! Tests of how objects affect requests, from admission through to the proxy's routing and authorization decisions.
 
 mod authorization;
 mod exposure;
@@ -20,7 +20,7 @@ fn file(name: &str) -> String {
     std::fs::read_to_string(path).expect(name)
 }
 
-/// An object as the API would store it, or why it would not.
+/// Returns the object as the API server would store it, or the admission error.
 fn admit(mut object: Value) -> Result<Value, String> {
     let kind = support::kind_of(&object);
     if !kind.is_istio() && object["kind"] != "ConfigMap" {
@@ -35,7 +35,7 @@ fn admit(mut object: Value) -> Result<Value, String> {
     }
 }
 
-/// The objects of `cluster.yaml`, and these.
+/// Returns the admitted objects of `cluster.yaml` and of `yaml`.
 fn objects(yaml: &str) -> Result<Vec<Value>, String> {
     let all = support::documents(&format!("{}\n---\n{yaml}", file("cluster.yaml")));
     all.into_iter().map(admit).collect()

@@ -1,4 +1,5 @@
-//! The mesh's options: each that is read makes a difference, and of each that is not, its author is told.
+//! Tests for MeshConfig: every supported option affects the generated configuration, and every unsupported one is
+//! reported.
 
 use serde_json::{Value, json};
 use trireme_mesh::{Change, Kind, MeshConfig};
@@ -12,7 +13,7 @@ const TYPES: [&str; 2] = [
     include_str!("../../../../lib/model/src/istio/mesh_config/providers.rs"),
 ];
 
-/// Every field below `path`, as the pointer to its holder and its name.
+/// Collects every field under `path` as a pair of its parent's JSON pointer and its name.
 fn fields(value: &Value, path: &str, found: &mut Vec<(String, String)>) {
     for (index, item) in value.as_array().into_iter().flatten().enumerate() {
         fields(item, &format!("{path}/{index}"), found);
@@ -131,7 +132,7 @@ fn no_traffic_bypasses_the_egress_proxy() {
 ---\nkind: ServiceEntry\nmetadata: {name: known}
 spec: {hosts: [known.test], resolution: DNS, ports: [{number: 443, name: tls, protocol: TLS}]}";
     let proxy = "outboundTrafficPolicy: {mode: ALLOW_ANY, egressProxy: {host: bare.default.svc.cluster.local, port: {number: 80}}}";
-    // Those that lead out, for requests, for TLS and for whatever else.
+    // Returns the HTTP, TLS and TCP resources that send traffic directly to `PassthroughCluster`.
     let direct = |field: &str| -> Vec<String> {
         let mesh = crate::cluster(&sidecar.replace("FIELD", field));
         let sent = support::everything(&mesh, &workload(&mesh, "web")).into_iter();

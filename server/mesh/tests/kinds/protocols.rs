@@ -1,4 +1,4 @@
-//! Which HTTP is spoken to a port that does not say.
+//! Tests for the upstream HTTP version of ports without a declared protocol.
 
 use trireme_proxy_core::config::HttpProtocol;
 use trireme_xds::parse::{self, Parsed};

@@ -1,11 +1,12 @@
-//! Scenarios as text. Each begins with `=== NAME`; then come objects, and what must hold of them:
+//! Runner for the `.scenarios` files. Each scenario starts with `=== NAME`, followed by objects and assertions:
 //!
-//! - `> POD METHOD URL [HEADER=VALUE]... => WORDS`: the request's explanation has the words; its last line begins with `=> `.
-//! - `! WORDS`: some condition or event has them; `! nothing`: there is none.
-//! - `refused: WORDS`: they are not admitted.
+//! - `> POD METHOD URL [HEADER=VALUE]... => TEXT`: the request's explanation contains the text. Its last line begins
+//!   with `=> `.
+//! - `! TEXT`: some condition or event contains the text. `! nothing` asserts that there are none.
+//! - `refused: TEXT`: admission rejects the objects with the text.
 //!
-//! `$NAME` stands for what `tokens.txt` has under that name, `$STARS` for a pattern too large to compile.
-//! Whatever is made, the proxy takes.
+//! `$NAME` expands to the entry of that name in `tokens.txt`, and `$STARS` to a pattern that is too large to compile.
+//! Every scenario also checks that the proxy accepts all generated resources.
 
 use trireme_mesh::conditions::{findings, plan, warnings};
 use trireme_mesh::explain::{Request, route};
@@ -53,7 +54,7 @@ fn explain_request(mesh: &Mesh, request_line: &str) -> String {
     route(mesh, &workload(mesh, words[0]), &request).to_string()
 }
 
-/// What does not hold.
+/// Runs one scenario and returns its failed assertions.
 pub fn run_scenario(text: &str) -> Vec<String> {
     let (assertions, yaml): (Vec<&str>, Vec<&str>) = text
         .lines()

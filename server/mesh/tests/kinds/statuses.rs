@@ -1,4 +1,4 @@
-//! What is written for a Gateway of the Gateway API comes to rest, and follows it.
+//! Tests that Gateway API reconciliation converges and follows changes to the Gateway.
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -26,7 +26,7 @@ fn find<'a>(all: &'a mut [Value], kind: &str, name: &str) -> &'a mut Value {
         .expect(name)
 }
 
-/// Does what is planned, until nothing is.
+/// Applies planned actions until the plan is empty.
 fn reconcile(all: &mut Vec<Value>) {
     for second in 0..5 {
         let intents = plan(&mesh_of(all), Timestamp::from_second(second).unwrap()).intents;

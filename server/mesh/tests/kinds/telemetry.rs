@@ -1,4 +1,4 @@
-//! Which Telemetry holds for whom, and on which side.
+//! Tests for Telemetry precedence across mesh, namespace and workload levels, on the client and server side.
 
 use trireme_mesh::{Kind, Subscription};
 use trireme_xds::pb::envoy::config::listener::v3::{Listener, filter::ConfigType};
@@ -34,7 +34,7 @@ spec:
 #[test]
 fn most_specific_level_wins() {
     let mesh = cluster(LEVELS);
-    // Per cent traced, whether each log has a filter, and how many metrics are dropped.
+    // Returns the sampling percentage, whether each log has a filter, and the number of dropped metrics.
     let settings = |pod: &str, listener: &str| {
         let names = Subscription::Names([listener.to_owned()].into());
         let generated = mesh.generate(&workload(&mesh, pod), Kind::Listener, &names);

@@ -1,4 +1,4 @@
-//! A cluster out of YAML: objects as users write them, and `kind: Pods`, which stands for running pods and makes the
+//! Builds a test cluster from YAML. In addition to ordinary objects, `kind: Pods` expands to running pods and to the
 //! EndpointSlices of every Service that selects them.
 #![allow(dead_code)]
 
@@ -20,7 +20,7 @@ pub fn kind(name: &str) -> &'static kinds::Kind {
         .unwrap_or_else(|| panic!("unknown kind {name}"))
 }
 
-/// A Gateway with a class is the Gateway API's.
+/// Returns an object's kind. A Gateway with a `gatewayClassName` is a Gateway API Gateway.
 pub fn kind_of(object: &Value) -> &'static kinds::Kind {
     match object["spec"]["gatewayClassName"].is_string() {
         true => kinds::KUBERNETES_GATEWAY,
@@ -28,8 +28,8 @@ pub fn kind_of(object: &Value) -> &'static kinds::Kind {
     }
 }
 
-/// All documents, old spellings brought to today's, in the order in which they stand; the n-th is n seconds younger
-/// than the first.
+/// Parses all documents in order and normalizes deprecated fields. The n-th document is created n seconds after the
+/// first.
 pub fn documents(yaml: &str) -> Vec<Value> {
     let mut documents = Vec::new();
     for (index, text) in yaml.split("\n---").enumerate() {
@@ -171,7 +171,8 @@ pub fn mesh(yaml: &str) -> Mesh {
     mesh
 }
 
-/// `sidecar default app=web`, `router istio-system istio=ingressgateway`, `grpc default app=web`; the place after an `@`.
+/// Parses a workload description such as `sidecar default app=web`, `router istio-system istio=ingressgateway` or `grpc
+/// default app=web`. An optional locality follows `@`.
 pub fn workload(text: &str) -> Workload {
     let (text, locality) = text.split_once('@').unwrap_or((text, ""));
     let mut parts = text.split_whitespace();
@@ -200,7 +201,7 @@ pub fn workload(text: &str) -> Workload {
 
 pub const KINDS: [Kind; 4] = [Kind::Listener, Kind::Route, Kind::Cluster, Kind::Endpoint];
 
-/// Everything that a workload gets.
+/// Generates all resources for a workload.
 pub fn everything(mesh: &Mesh, workload: &Workload) -> Vec<(Kind, Resource)> {
     let of = |kind| {
         mesh.generate(workload, kind, &Subscription::All)

@@ -1,4 +1,4 @@
-//! Configuration in words, for golden files: what matters of each resource, one thing a line.
+//! Renders xDS resources as compact text for golden files, with one relevant detail per line.
 
 use trireme_mesh::{Kind, Resource};
 use trireme_xds::metadata;

@@ -1,4 +1,4 @@
-//! Forms of what the log and the state machine write: votes, log ids, entries, memberships.
+//! Encodings of the records that the log store and the state machine persist: votes, log IDs, entries and memberships.
 
 use openraft::EntryPayload;
 use openraft::vote::leader_id_std::{CommittedLeaderId, LeaderId};
@@ -40,7 +40,7 @@ impl Codec for Candidate {
     fn take(from: &mut &[u8]) -> Result<Candidate, Malformed> {
         Ok(LeaderId {
             term: Codec::take(from)?,
-            // Never absent.
+            // The format encodes this field as optional, but it is always present.
             voted_for: <Option<u64> as Codec>::take(from)?.ok_or(Malformed::Kind(0))?,
         })
     }
@@ -74,7 +74,7 @@ impl Codec for Proposal {
     }
 }
 
-/// The sets of voters, and then every member by its id.
+/// Encoded as the voter sets, followed by each member with its ID.
 impl Codec for Membership {
     fn size_hint(&self) -> usize {
         let members = self
@@ -120,7 +120,7 @@ impl Codec for StoredMembership {
     }
 }
 
-/// Ends with an empty text, which once was the snapshot's name.
+/// The encoding ends with an empty string, an unused snapshot ID field that the frozen format requires.
 impl Codec for SnapshotMeta {
     fn size_hint(&self) -> usize {
         self.last_log_id.size_hint() + self.last_membership.size_hint() + 1

@@ -1,4 +1,4 @@
-//! Forms of what servers say to each other.
+//! Encodings of the RPC messages between servers.
 
 use openraft::raft::{
     AppendEntriesRequest, SnapshotResponse, StreamAppendError, TransferLeaderError,

@@ -1,4 +1,4 @@
-//! The first release's own reader: its types as they were, and postcard, which is positional and leaves what follows.
+//! The decoder of the first release: its types, decoded with postcard, which is positional and ignores trailing bytes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -186,7 +186,7 @@ fn reencode<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Vec<u8> {
     postcard::to_stdvec(&value).unwrap()
 }
 
-/// What the first release reads in the bytes of a sample, written again by it.
+/// Decodes and re-encodes the bytes of a sample as the first release would.
 pub fn read(sample: &str, bytes: &[u8]) -> Vec<u8> {
     let round_trip = match sample {
         "store vote" | "store vote committed" | "snapshot done" => reencode::<Vote>,

@@ -1,8 +1,8 @@
-//! Who has a database open: one process at a time, and that once.
+//! Exclusive lock on a database: only one process may have it open, and only once.
 //!
-//! RocksDB sees to it, too, but only when it opens, and what comes before must not touch what another uses. The lock is the
-//! process's own on the file that RocksDB locks: it would be lost with any handle of that file. So this one is closed last,
-//! and there are never two.
+//! RocksDB also locks the database, but only when it opens it, and the checks before that must not touch files that
+//! another process is using. This is a POSIX record lock on the same `LOCK` file. Closing any descriptor of that file
+//! releases it, so this handle is closed last and a process never opens a second one.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -22,7 +22,7 @@ pub struct Lock {
 }
 
 impl Lock {
-    /// Refused while anybody else has it.
+    /// Acquires the lock. Fails if this or another process holds it.
     pub fn acquire(database: &Path) -> io::Result<Lock> {
         let database = database.canonicalize()?;
         let mut open = locked(&OPEN);

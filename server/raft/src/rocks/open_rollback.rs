@@ -1,13 +1,16 @@
-//! A way back from opening a database: RocksDB rewrites what it recovers, before anybody can tell whether it is all there.
+//! Rollback of a failed database open. RocksDB rewrites its files during recovery, before the store's integrity can be
+//! checked.
 //!
-//! RocksDB changes no file but by writing another and deleting it, so links to all files are the database as it was.
+//! RocksDB never modifies an existing file; it writes a new one and deletes the old. Hard links to all files therefore
+//! preserve the previous state of the database.
 
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// Removed with all that begins like it when the store is opened again.
+/// Directory for the hard links. Like every directory with the prefix `making-`, it is removed when the store is next
+/// opened.
 const BACKUP_DIRECTORY: &str = "making-way-back";
 
 pub struct OpenRollback {
@@ -21,7 +24,7 @@ fn names(directory: &Path) -> io::Result<BTreeSet<std::ffi::OsString>> {
 }
 
 impl OpenRollback {
-    /// From now on the database can be opened, and closed, and be as it is.
+    /// Saves the current files of the database, so that it can be restored after being opened and closed.
     pub fn prepare(directory: &Path, database: &Path) -> io::Result<OpenRollback> {
         let backup = directory.join(BACKUP_DIRECTORY);
         if backup.exists() {
@@ -30,7 +33,7 @@ impl OpenRollback {
         std::fs::create_dir(&backup)?;
         for name in names(database)? {
             let (from, to) = (database.join(&name), backup.join(&name));
-            // There are file systems without links.
+            // Fall back to copying on file systems without hard links.
             std::fs::hard_link(&from, &to).or_else(|_| std::fs::copy(&from, &to).map(|_| ()))?;
         }
         Ok(OpenRollback {
@@ -39,15 +42,15 @@ impl OpenRollback {
         })
     }
 
-    /// It is good as it has become.
+    /// Accepts the database in its new state and removes the saved files.
     pub fn commit(self) -> io::Result<()> {
         std::fs::remove_dir_all(&self.backup)
     }
 
-    /// Makes the database what it was. It must be closed.
+    /// Restores the saved files. The database must be closed.
     pub fn roll_back(self) -> io::Result<()> {
         let before = names(&self.backup)?;
-        // What names all others comes last: until then, the database is what it has become.
+        // Restore `CURRENT` last. It refers to all other files, so the database keeps its new state until then.
         let current = |name: &&std::ffi::OsString| name.as_encoded_bytes() == b"CURRENT";
         let (last, first): (Vec<_>, Vec<_>) = before.iter().partition(current);
         for name in first.into_iter().chain(last) {

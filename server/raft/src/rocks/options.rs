@@ -1,27 +1,28 @@
-//! How RocksDB is set, and why.
+//! RocksDB tuning options and their rationale.
 
 use rocksdb::{BlockBasedOptions, Cache, DBRecoveryMode, LogLevel, Options};
 
 use crate::engine::Column;
 
-/// Smaller ones would be flushed, and compacted, all the time under load.
+/// Bounds of the write buffer (memtable) size. Smaller buffers would be flushed and compacted constantly under load.
 const MIN_WRITE_BUFFER_BYTES: usize = 3 << 20;
 const MAX_WRITE_BUFFER_BYTES: usize = 5 << 20;
-/// Of each column family. A write waits when all are full, and with it a task: only a disk that
-/// cannot keep up for long may cause that.
+/// Number of write buffers per column family. When all are full, writes stall and block the calling task, which should
+/// happen only if the disk falls behind for a long time.
 const WRITE_BUFFERS: i32 = 4;
-/// Of all families together; more than this is flushed.
+/// Total size of the write buffers of all column families. Exceeding it triggers a flush.
 const TOTAL_WRITE_BUFFER_BYTES: usize = 16 << 20;
-/// The state is compacted after so many flushes. Each is small and has keys from everywhere, so that the whole next level is
-/// written again, up to 64 MiB. With more of them, every read has more files to ask.
+/// Number of flushes after which the state is compacted. Each flush is small but spans the whole key space, so a
+/// compaction rewrites the entire next level, up to 64 MiB. A higher value makes every read check more files.
 const STATE_COMPACTION_TRIGGER: i32 = 8;
-/// Hot blocks; the operating system's page cache holds the rest.
+/// The block cache holds only hot blocks. The operating system's page cache holds the rest.
 const BLOCK_CACHE_BYTES: usize = 16 << 20;
-/// Several objects, which are much alike and compress together.
+/// Large enough for several objects, which are similar and compress well together.
 const BLOCK_BYTES: usize = 16 << 10;
-/// A compaction would read its files by the block otherwise, each with a call.
+/// Compaction readahead. Without it, a compaction makes one system call per block.
 const COMPACTION_READ_BYTES: usize = 256 << 10;
-/// Flushes column families that are behind, so that old logs go and restarts stay short.
+/// Above this WAL size, lagging column families are flushed, so that old WAL files can be deleted and restarts stay
+/// fast.
 const WAL_LIMIT_BYTES: u64 = 64 << 20;
 
 pub(super) fn options() -> Options {
@@ -31,13 +32,13 @@ pub(super) fn options() -> Options {
     options.set_max_total_wal_size(WAL_LIMIT_BYTES);
     options.set_db_write_buffer_size(TOTAL_WRITE_BUFFER_BYTES);
     options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
-    // What is written goes to the file with the next sync, all of it in one call. Until then it would
-    // only have been in the page cache: a crash of the machine loses it either way, and one of the
-    // process loses what the log replays.
+    // Buffer WAL writes until the next sync, and write them in one system call. Otherwise they would only reach the
+    // page cache earlier: a machine crash loses them either way, and after a process crash they are replayed from the
+    // Raft log.
     options.set_manual_wal_flush(true);
     options.set_keep_log_file_num(2);
-    // Its errors come back to whoever called. It writes its notes on after one that a full disk refused, which its own
-    // assertions then end the process for.
+    // Errors are returned to the caller anyway. RocksDB keeps writing its info log after a write to it fails on a full
+    // disk, which trips its own assertions and aborts the process.
     options.set_log_level(LogLevel::Fatal);
     options.set_max_open_files(256);
     options.set_compaction_readahead_size(COMPACTION_READ_BYTES);
@@ -46,14 +47,15 @@ pub(super) fn options() -> Options {
     options
 }
 
-/// RocksDB counts every comparison of keys for the thread that calls it, unless that thread says this. Nobody reads those numbers.
+/// Disables RocksDB's performance counters for the calling thread. By default they count every key comparison, and
+/// Trireme does not use them.
 pub(super) fn disable_perf_counters() {
     rocksdb::perf::set_perf_stats(rocksdb::PerfStatsLevel::Disable);
 }
 
-/// A flush slows its member down. All write the same, so with buffers of one size all would flush at the same moments, and no
-/// majority would be quick then: with 64 clients, the slowest hundredth of the puts took a half longer. Consecutive ids are
-/// spread evenly, by the golden ratio.
+/// Returns a write buffer size that differs between servers. A flush slows a member down, and all members write the
+/// same data, so with equal sizes they would flush simultaneously and no quorum would be fast. With 64 clients, that
+/// raises the p99 latency of puts by 50%. The golden ratio spreads consecutive IDs evenly.
 pub(super) fn write_buffer_bytes(id: u64) -> usize {
     const GOLDEN_RATIO_OF_2_64: u64 = 0x9E37_79B9_7F4A_7C15;
     let spread = (MAX_WRITE_BUFFER_BYTES - MIN_WRITE_BUFFER_BYTES) as u128;
@@ -61,7 +63,7 @@ pub(super) fn write_buffer_bytes(id: u64) -> usize {
     MIN_WRITE_BUFFER_BYTES + ((spread * share) >> 64) as usize
 }
 
-/// The options of a column's family.
+/// Returns the options of the column family that stores a column.
 pub(super) fn family_options(column: Column, write_buffer_bytes: usize) -> Options {
     use std::sync::OnceLock;
     static CACHE: OnceLock<Cache> = OnceLock::new();
@@ -75,13 +77,14 @@ pub(super) fn family_options(column: Column, write_buffer_bytes: usize) -> Optio
     if let Ok(cache) = Cache::new_lru_cache(BLOCK_CACHE_BYTES) {
         table.set_block_cache(CACHE.get_or_init(|| cache));
     }
-    // An open file has its index and its filter in memory, a hundredth of its size: each key that is looked for asks several.
+    // The index and filter of an open file, about 1% of its size, stay in memory because each lookup consults several
+    // files.
     table.set_block_size(BLOCK_BYTES);
-    // The log is compressed like the state: RocksDB writes each of its files again when it has reached the last level, and
-    // after a purge.
+    // The log is compressed like the state, because RocksDB rewrites each of its files when it reaches the last level
+    // and after a purge.
     if column == Column::State {
         options.set_level_zero_file_num_compaction_trigger(STATE_COMPACTION_TRIGGER);
-        // New keys are the common case: most of what is looked for is not there.
+        // Use Bloom filters, because new keys are the common case and most lookups miss.
         options.set_memtable_prefix_bloom_ratio(0.05);
         options.set_memtable_whole_key_filtering(true);
         table.set_bloom_filter(10.0, false);
@@ -90,7 +93,8 @@ pub(super) fn family_options(column: Column, write_buffer_bytes: usize) -> Optio
     options
 }
 
-/// The order of the family that says a store's level: its name is for people.
+/// Returns the options of the column family that marks the store's cluster version. The comparator name is stored on
+/// disk, and appears in the error of a release that cannot open the store.
 pub(super) fn version_marker_options(level: &str) -> Options {
     let mut options = Options::default();
     let name = format!("of a newer release of trireme: this store is of level {level}");

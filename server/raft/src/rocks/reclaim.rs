@@ -1,7 +1,7 @@
-//! Disk space of the purged log.
+//! Reclaims the disk space of purged log entries.
 //!
-//! RocksDB frees what was deleted when it compacts the files that hold it. Compaction follows writes, and nothing is ever
-//! written again where the log was purged: its files would stay for good. So they are removed as a whole.
+//! RocksDB frees deleted data only when it compacts the files that contain it. Compaction is driven by writes, and a
+//! purged key range is never written again, so its files would remain forever. They are therefore deleted directly.
 
 use std::io;
 
@@ -9,9 +9,10 @@ use super::{Inner, to_io_error};
 use crate::engine::Column;
 
 impl Inner {
-    /// Removes the files that hold nothing but entries before the key `end`, which were purged, and that on the disk.
+    /// Deletes the SST files that contain only log entries before the key `end`. The purge of those entries must
+    /// already be durable.
     pub(super) fn delete_purged_files(&self, end: &[u8]) -> io::Result<()> {
-        // RocksDB counts the last key in, and `end` may be the oldest entry that is left.
+        // RocksDB's range is inclusive, and `end` may be the oldest retained entry.
         let Some(last) = previous_key(end) else {
             return Ok(());
         };
@@ -23,7 +24,7 @@ impl Inner {
     }
 }
 
-/// The key of the entry before: keys are eight bytes, the most significant first.
+/// Returns the key of the previous log entry. Keys are big-endian 64-bit indexes.
 fn previous_key(key: &[u8]) -> Option<[u8; 8]> {
     let index = u64::from_be_bytes(key.try_into().ok()?);
     Some(index.checked_sub(1)?.to_be_bytes())

@@ -1,7 +1,8 @@
-//! Checkpoints: directories of hard links that another replica can be given.
+//! Raft snapshots on disk: creating, sending, receiving and installing RocksDB checkpoints, which are directories of
+//! hard links.
 //!
-//! `snapshot-N` is a kept one, the greatest `N` the current one; `making-N` and `incoming-N` are
-//! unfinished and removed when the store is opened.
+//! `snapshot-N` is a completed checkpoint, and the one with the highest `N` is current. `making-N` and `incoming-N` are
+//! incomplete, and are removed when the store is opened.
 
 use std::any::Any;
 use std::fs::File;
@@ -21,7 +22,7 @@ use super::{
 use crate::engine::{Checkpoint, IncomingCheckpoint};
 
 const SNAPSHOT_PREFIX: &str = "snapshot-";
-/// The state is imported in files of this size, as RocksDB's own are.
+/// Size of the SST files through which the state is imported. It matches RocksDB's default file size.
 const IMPORT_FILE_BYTES: u64 = 64 << 20;
 
 static NEXT_TEMP_NUMBER: AtomicU64 = AtomicU64::new(0);
@@ -29,7 +30,7 @@ static NEXT_TEMP_NUMBER: AtomicU64 = AtomicU64::new(0);
 pub(crate) struct RocksCheckpoint {
     weak_self: Weak<RocksCheckpoint>,
     path: Mutex<PathBuf>,
-    /// Opened when first asked for: most checkpoints are never sent.
+    /// Opened lazily, because most checkpoints are never sent.
     database: Mutex<Option<Arc<Database>>>,
     kept: AtomicBool,
 }
@@ -44,7 +45,7 @@ impl RocksCheckpoint {
         })
     }
 
-    /// The current one of a store that is being opened; removes what is left of all others.
+    /// Returns the current checkpoint of a store that is being opened, and removes all other checkpoint directories.
     pub(super) fn newest(directory: &Path) -> io::Result<Option<Arc<RocksCheckpoint>>> {
         let mut kept: Vec<(u64, PathBuf)> = Vec::new();
         for entry in std::fs::read_dir(directory)? {
@@ -82,13 +83,13 @@ impl RocksCheckpoint {
         Ok(RocksCheckpoint::at(path, false))
     }
 
-    /// Gives it a name that survives a restart.
+    /// Renames the checkpoint to `snapshot-N`, so that it survives a restart.
     pub(super) fn persist(&self, directory: &Path) -> io::Result<()> {
         if self.kept.load(Ordering::Acquire) {
             return Ok(());
         }
         let mut path = locked(&self.path);
-        // RocksDB holds files by name: reopen under the new one.
+        // RocksDB refers to files by path, so the database must be reopened after the rename.
         locked(&self.database).take();
         let next = 1 + snapshot_numbers(directory)?.into_iter().max().unwrap_or(0);
         let kept = directory.join(format!("{SNAPSHOT_PREFIX}{next}"));
@@ -99,12 +100,12 @@ impl RocksCheckpoint {
         Ok(())
     }
 
-    /// A newer one has taken its place: remove it once nobody reads it.
+    /// Marks the checkpoint as superseded. It is removed when the last reference is dropped.
     pub(super) fn discard(&self) {
         self.kept.store(false, Ordering::Release);
     }
 
-    /// Another owner of the same checkpoint.
+    /// Returns a new strong reference to this checkpoint.
     pub(super) fn share(&self) -> Option<Arc<RocksCheckpoint>> {
         self.weak_self.upgrade()
     }
@@ -121,7 +122,7 @@ impl RocksCheckpoint {
         }
         let options = Options::default();
         let mut names = Database::list_cf(&options, &path).map_err(to_io_error)?;
-        // It holds nothing, and has an order of its own.
+        // Skip the version marker column family, which is empty and has a custom comparator.
         names.retain(|name| !name.starts_with(VERSION_FAMILY_PREFIX));
         let opened =
             Database::open_cf_for_read_only(&options, &path, names, false).map_err(to_io_error)?;
@@ -130,7 +131,7 @@ impl RocksCheckpoint {
         Ok(opened)
     }
 
-    /// Writes its state column into an empty family of another database.
+    /// Imports the checkpoint's state column into an empty column family of another database.
     pub(super) fn import(
         &self,
         directory: &Path,
@@ -193,7 +194,7 @@ impl Checkpoint for RocksCheckpoint {
         let mut files = Vec::new();
         for entry in std::fs::read_dir(&*locked(&self.path))? {
             let entry = entry?;
-            // RocksDB's own notes on having been opened are no part of the copy.
+            // RocksDB's `LOG` and `LOCK` files are not part of the snapshot.
             if let Ok(name) = entry.file_name().into_string()
                 && !name.starts_with("LO")
             {
@@ -226,7 +227,7 @@ impl Drop for RocksCheckpoint {
     }
 }
 
-/// A copy from another replica, file by file.
+/// A checkpoint that is being received from another replica, one file at a time.
 pub(super) struct CheckpointReceiver {
     path: PathBuf,
     open: Option<(String, File)>,
@@ -272,7 +273,7 @@ impl IncomingCheckpoint for CheckpointReceiver {
         File::open(&self.path)?.sync_all()?;
         self.finished = true;
         let checkpoint = RocksCheckpoint::at(self.path.clone(), false);
-        // Opening it is the proof that it is whole.
+        // Opening the checkpoint verifies that it is complete.
         checkpoint.open()?;
         Ok(checkpoint)
     }
@@ -286,7 +287,7 @@ impl Drop for CheckpointReceiver {
     }
 }
 
-/// A file name from another replica must not lead out of the directory.
+/// Validates a file name received from another replica, to prevent path traversal.
 fn validate_file_name(file: &str) -> io::Result<&str> {
     if file.is_empty() || file.contains('/') || file.contains('\0') || file.starts_with('.') {
         return Err(io::Error::new(

@@ -1,10 +1,12 @@
-//! The label of a store, `store.json` beside the database: for whom it is, and whether it is whole.
+//! Store metadata: the file `store.json` next to the database, which records the store's owner, its cluster version and
+//! the last clean shutdown.
 //!
-//! It is read before the database is touched, and what it does not allow is refused by name. The first release knows
-//! nothing of labels: a store without one is of its level, and of the server that opens it.
+//! It is read before the database is opened, and a mismatch is rejected with a specific error. The first release does
+//! not write it, so a store without the file is assumed to have that release's cluster version and to belong to the
+//! server that opens it.
 //!
-//! A store that was closed in order says how long its files were. What was cut short since, as by a copy that did not end,
-//! is noticed even where RocksDB would take it for what a power cut leaves: an end of its log that had not been synced.
+//! A clean shutdown records the sizes of the database files. This detects later truncation, for example by an
+//! interrupted copy, even where RocksDB would mistake it for an unsynced WAL tail after a power loss.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -16,32 +18,32 @@ use trireme_state::ClusterVersion;
 use crate::rocks::Owner;
 
 const NAME: &str = "store.json";
-/// No name that the first release would take for a directory of its own.
-/// RocksDB's own: names the manifest, of which every opening begins a new one.
+/// RocksDB's file that names the current manifest. Every open starts a new manifest.
 const CURRENT: &str = "CURRENT";
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoreMetadata {
-    /// Who does not know this level cannot read the store.
+    /// The cluster version that a release must support to read the store.
     pub level: ClusterVersion,
-    /// The cluster whose state it is.
+    /// The ID of the cluster that the store belongs to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster: Option<String>,
-    /// The server whose votes it holds.
+    /// The ID of the server that the store belongs to.
     pub server: u64,
-    /// The program that wrote this last, for people.
+    /// The release that last wrote this file. Informational only.
     #[serde(default)]
     pub program: String,
-    /// After an orderly end.
+    /// Present after a clean shutdown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub closed: Option<Closed>,
 }
 
-/// What an orderly end left.
+/// The database files at a clean shutdown.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Closed {
     pub manifest: String,
-    /// Sizes in bytes of the manifest and the logs. The manifest holds those of all other files, and RocksDB compares them.
+    /// Sizes in bytes of the manifest and the WAL files. The manifest records the sizes of all other files, and RocksDB
+    /// checks those.
     pub files: BTreeMap<String, u64>,
 }
 
@@ -74,13 +76,14 @@ impl StoreMetadata {
         })
     }
 
-    /// Replaces it whole and durably.
+    /// Replaces the metadata file atomically and durably.
     pub fn write(&self, directory: &Path) -> io::Result<()> {
         let text = serde_json::to_vec_pretty(self)?;
         trireme_atomic_file::replace(&directory.join(NAME), &text)
     }
 
-    /// Whether this store is for this owner, and as it was when it was closed.
+    /// Checks that the store belongs to this owner, has a supported cluster version, and is unchanged since its clean
+    /// shutdown.
     pub fn validate(&self, owner: &Owner, database: &Path) -> io::Result<()> {
         if self.level > owner.max_cluster_version {
             return Err(invalid_data(format!(
@@ -110,7 +113,7 @@ impl StoreMetadata {
 }
 
 impl Closed {
-    /// To be called when nothing is written to the database any more.
+    /// Reads the current sizes of the manifest and the WAL files. They are final only once writes have stopped.
     pub fn measure(database: &Path) -> io::Result<Closed> {
         let manifest = current_manifest(database)?;
         let mut files = BTreeMap::new();
@@ -127,7 +130,7 @@ impl Closed {
 
     fn compare(&self, database: &Path) -> io::Result<()> {
         if current_manifest(database)? != self.manifest {
-            // The first release has opened it since, which keeps no label.
+            // The first release, which does not update the metadata, has opened the database since.
             return Ok(());
         }
         for (name, expected) in &self.files {
@@ -145,12 +148,12 @@ impl Closed {
     }
 }
 
-/// What helps where a store is damaged.
+/// Recovery instructions that are appended to every error about a damaged store.
 pub const DAMAGED: &str = "the store is damaged; remove this server from the cluster (`trireme member remove`) and rejoin it with an \
      empty data directory; if no other server has an intact copy, restore a backup (`trireme backup restore`) or \
      see `trireme recover --help`";
 
-/// Name of the manifest in use.
+/// Returns the name of the current manifest.
 pub fn current_manifest(database: &Path) -> io::Result<String> {
     let text = match std::fs::read_to_string(database.join(CURRENT)) {
         Ok(text) => text,

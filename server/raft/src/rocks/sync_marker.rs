@@ -1,15 +1,18 @@
 //! The sync marker: a record, outside the database, of how much of the database has been synced.
 //!
-//! A write-ahead log (WAL) that lost its end looks exactly like one whose end was never synced, so the database alone cannot
-//! show that acknowledged data is missing. The file `synced` next to it holds two lower bounds:
+//! A write-ahead log (WAL) that lost its end looks exactly like one whose end was never synced, so the database alone
+//! cannot show that acknowledged data is missing. The file `synced` next to it holds two lower bounds:
 //!
-//! - **The sync counter.** Every group commit stores the next number in the database. After the WAL is synced, and before the
-//!   writes are acknowledged, the number is written to the marker. A recovered database with a lower number has lost data.
-//! - **The sizes of the WAL files and the manifest.** They reveal the loss of an older file, which leaves the counter intact.
+//! - **The sync counter.** Every group commit stores the next number in the database. After the WAL is synced, and
+//!   before the writes are acknowledged, the number is written to the marker. A recovered database with a lower number
+//!   has lost data.
+//! - **The sizes of the WAL files and the manifest.** They reveal the loss of an older file, which leaves the counter
+//!   intact.
 //!
-//! The marker is never ahead of the disk, so it never rejects a store that only lost unsynced writes. Syncing it with every
-//! commit would double the commit latency; a background thread does so within [`FLUSH_INTERVAL`]. It is therefore exact after
-//! a process crash, and can lag by that interval after a power loss, where [WAL verification](super::wal) still applies.
+//! The marker is never ahead of the disk, so it never rejects a store that only lost unsynced writes. Syncing it with
+//! every commit would double the commit latency; a background thread does so within [`FLUSH_INTERVAL`]. It is therefore
+//! exact after a process crash, and can lag by that interval after a power loss, where [WAL verification](super::wal)
+//! still applies.
 //!
 //! Earlier releases ignore both the file and the counter. A missing or corrupt marker is rebuilt.
 

@@ -1,4 +1,4 @@
-//! The two threads that wait for the disk, so that tasks need not.
+//! The WAL writer thread and the checkpoint thread, which block on the disk so that async tasks do not have to.
 
 use std::io;
 use std::sync::{Arc, Condvar, Mutex, mpsc};
@@ -9,9 +9,9 @@ use bytes::Bytes;
 use super::{COUNTER_KEY, Inner, locked};
 use crate::engine::{Column, Done, Write};
 
-/// Writes what is queued: all of it in one batch with one sync, then the callbacks.
+/// Group commit: writes everything queued as one batch with one sync, then runs the callbacks.
 ///
-/// Its queue is bounded by its caller, the log, which counts the bytes that wait.
+/// The queue is bounded by its caller, the log store, which tracks the pending bytes.
 pub(super) struct Writer {
     inner: Arc<Inner>,
     queue: Arc<Queue>,
@@ -22,17 +22,17 @@ pub(super) struct Writer {
 struct Queue {
     pending: Mutex<Pending>,
     arrived: Condvar,
-    /// Held from taking writes out of the queue until they are written, so that they are in the order of the queue.
+    /// Held from dequeuing writes until they are written, so that they reach the database in queue order.
     write_order: Mutex<()>,
 }
 
 #[derive(Default)]
 struct Pending {
-    /// Some may have been written already, for somebody who could not wait for the disk.
+    /// The queued writes. An unsynced `write` call may already have taken and written earlier ones.
     writes: Vec<Write>,
-    /// What went wrong with those.
+    /// The error, if an unsynced `write` call failed to write queued writes.
     failed: Option<io::Error>,
-    /// Up to where the log was purged.
+    /// The end key of the latest queued log purge.
     purged: Option<Bytes>,
     done: Vec<Done>,
     closed: bool,
@@ -84,7 +84,7 @@ impl Writer {
         self.queue.arrived.notify_one();
     }
 
-    /// Writes what is queued, and this batch, without waiting for the disk.
+    /// Writes everything queued and then this batch, without syncing.
     pub(super) fn write(&self, batch: Vec<Write>) -> io::Result<()> {
         let _order_guard = locked(&self.queue.write_order);
         let mut writes = std::mem::take(&mut locked(&self.queue.pending).writes);
@@ -100,12 +100,13 @@ impl Writer {
     }
 }
 
-/// The same error, for one more who waits.
+/// Copies an error so that it can be passed to another waiter.
 fn clone_error(error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), error.to_string())
 }
 
-/// `counter` is the number of the last group commit; see [`sync_marker`](super::sync_marker).
+/// Runs the group commit loop. `counter` is the number of the last group commit; see
+/// [`sync_marker`](super::sync_marker).
 fn write_until_closed(queue: &Queue, inner: &Inner, mut counter: u64) {
     loop {
         {
@@ -139,13 +140,14 @@ fn write_until_closed(queue: &Queue, inner: &Inner, mut counter: u64) {
             None => inner.write(writes),
         };
         drop(order_guard);
-        // Not one synced write: RocksDB would make writes that come meanwhile, those of applying,
-        // wait for the disk too.
+        // Sync separately instead of using a synced write, which would make concurrent writes by the state machine wait
+        // for the disk too.
         let result = written.and_then(|()| inner.sync_commit(counter));
         for done in done {
             done(result.as_ref().map_err(clone_error).copied());
         }
-        // Only now: after a crash, entries that the disk still counts on must be there.
+        // Delete files only once the purge is durable. Otherwise, entries that the store still refers to could be
+        // missing after a crash.
         if let Some(end) = purged.filter(|_| result.is_ok())
             && let Err(error) = inner.delete_purged_files(&end)
         {
@@ -164,7 +166,7 @@ impl Drop for Writer {
 
 type Job = Box<dyn FnOnce() + Send>;
 
-/// Makes checkpoints and imports them, one at a time.
+/// Background thread that creates and imports checkpoints, one at a time.
 pub(super) struct Worker {
     jobs: Option<mpsc::Sender<Job>>,
     thread: Option<JoinHandle<()>>,
@@ -187,8 +189,8 @@ impl Worker {
     }
 
     pub(super) fn run(&self, job: Job) {
-        // The thread outlives the sender; a job dropped with it drops its callback, which its
-        // owner sees as a closed channel.
+        // The thread outlives the sender. If a job is dropped anyway, its callback is dropped too, which the caller
+        // sees as a closed channel.
         if let Some(jobs) = &self.jobs {
             jobs.send(job).ok();
         }
@@ -202,7 +204,7 @@ impl Drop for Worker {
     }
 }
 
-/// The last owner may be dropped by a callback on the very thread to be joined.
+/// Joins a thread unless it is the current one. That happens when a callback on the thread drops the last owner.
 fn join(thread: Option<JoinHandle<()>>) {
     if let Some(thread) = thread
         && thread.thread().id() != std::thread::current().id()

@@ -1,7 +1,7 @@
-//! Start-up checks that a store still contains everything that it has synced.
+//! Startup checks that a store still contains everything that it has synced.
 //!
-//! A server that has forgotten a vote or an acknowledged entry can elect a leader that lacks committed writes. It must
-//! therefore refuse to start.
+//! A server that has lost a vote or an acknowledged entry can elect a leader that lacks committed writes. Such a server
+//! must therefore not start.
 
 use std::io;
 use std::path::Path;
@@ -20,7 +20,8 @@ pub(super) fn files(database: &Path, synced: &Synced) -> io::Result<()> {
         return Err(damaged(corruption));
     }
     match &synced.sizes {
-        // Every open starts a new manifest. With another one, the sizes are from before the last recovery.
+        // Every open starts a new manifest. If the manifest differs, the recorded sizes predate the last recovery and
+        // do not apply.
         Some(sizes) if sizes.manifest == current_manifest(database)? => file_sizes(database, sizes),
         _ => Ok(()),
     }
@@ -73,7 +74,7 @@ pub(super) fn content(store: &Inner, synced: &Synced) -> io::Result<()> {
             "the write-ahead log in db/ has lost its last {lost} synced commits"
         )));
     }
-    // `examine` reads the log column.
+    // `check_integrity` already reads the log column.
     for column in [Column::Meta, Column::State] {
         let mut options = ReadOptions::default();
         options.fill_cache(false);

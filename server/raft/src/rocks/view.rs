@@ -9,13 +9,13 @@ use super::{Database, Family, Inner};
 pub(super) struct RocksView<'a> {
     store: &'a Inner,
     snapshot: &'a rocksdb::SnapshotWithThreadMode<'a, Database>,
-    /// Names the snapshot; made once, for point reads are many.
+    /// Read options bound to the snapshot. They are created once because point reads are frequent.
     options: ReadOptions,
     family: Family<'a>,
 }
 
 impl RocksView<'_> {
-    /// Calls `read` with a view of `family` as it is now.
+    /// Calls `read` with a snapshot of the current contents of `family`.
     pub(super) fn with_snapshot(
         store: &Inner,
         family: Family<'_>,
@@ -85,7 +85,7 @@ impl View for RocksView<'_> {
     }
 }
 
-/// Stands in for a state column that is gone, so that the reader hears of it.
+/// A view that fails every read. It reports a missing state column to the reader.
 pub(super) struct Unreadable(pub String);
 
 impl View for Unreadable {

@@ -68,7 +68,7 @@ fn record_at(wal: &[u8], offset: usize) -> Option<(u8, usize)> {
     is_intact.then_some((kind, offset + length))
 }
 
-/// RocksDB's masked CRC-32C.
+/// Returns RocksDB's masked CRC-32C of the bytes.
 fn checksum(bytes: &[u8]) -> u32 {
     const MASK_DELTA: u32 = 0xA282_EAD8;
     crc32c::crc32c(bytes)

@@ -1,4 +1,4 @@
-//! Several replicas in one process, over loopback TLS, each with its own directory.
+//! Test cluster: several replicas in one process, connected over loopback TLS, each with its own directory.
 
 #![allow(dead_code)]
 
@@ -19,7 +19,8 @@ use trireme_raft::{
 use trireme_state::{Command, Compare, Operation, RangeRequest, Reply, Txn, TxnReply};
 
 pub const TIMEOUT: Duration = Duration::from_secs(60);
-/// Of this machine, like 127.0.0.1, from where connections go out: one of them would take the port of a server that is away.
+/// A loopback address other than 127.0.0.1. Outgoing connections originate from that one, and could take the port of a
+/// stopped server.
 pub const ANY_PORT: &str = "127.0.0.2:0";
 
 pub fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Command {
@@ -54,7 +55,7 @@ pub fn txn(reply: Reply) -> TxnReply {
     }
 }
 
-/// The value of one key as a replica has it now.
+/// Returns the current value of a key on a replica.
 pub fn value(replica: &Replica, key: &str) -> Option<Bytes> {
     let start = Bytes::copy_from_slice(key.as_bytes());
     let reply = replica
@@ -76,7 +77,7 @@ pub fn prefix(prefix: &str) -> RangeRequest {
     }
 }
 
-/// Waits until a replica's status is as wanted.
+/// Waits until a replica's status satisfies a condition, and panics on timeout.
 pub async fn until(replica: &Replica, what: &str, condition: impl Fn(&ReplicaStatus) -> bool) {
     let polling = async {
         while !condition(&replica.status()) {
@@ -119,7 +120,7 @@ impl Fleet {
         }
     }
 
-    /// Three voters, with server 1 the first leader.
+    /// Starts a cluster of three voters with server 1 as the initial leader.
     pub async fn of_three(timing: Timing) -> Fleet {
         let mut fleet = Fleet::new(timing);
         fleet.form_three().await;
@@ -154,7 +155,7 @@ impl Fleet {
         &self.running[&id].replica
     }
 
-    /// Starts a server; again under its old address.
+    /// Starts a server. A restarted server keeps its address.
     pub async fn start(&mut self, id: u64) {
         let address = self
             .members
@@ -206,7 +207,7 @@ impl Fleet {
         );
     }
 
-    /// Ends a server and everything that holds its store.
+    /// Stops a server and waits until its store is closed.
     pub async fn kill(&mut self, id: u64) {
         let running = self.running.remove(&id).unwrap();
         running.stop.cancel();
@@ -222,7 +223,7 @@ impl Fleet {
         }
     }
 
-    /// The leader that the given servers agree on.
+    /// Waits until all running servers agree on a running leader, and returns it.
     pub async fn leader(&self) -> u64 {
         let agreed = async {
             loop {
@@ -245,7 +246,7 @@ impl Fleet {
             .expect("timed out waiting for a leader")
     }
 
-    /// All running servers have applied the same index and hold the same state.
+    /// Waits until all running servers have applied the same index, and asserts that their states are equal.
     pub async fn converged(&self) {
         let converged = async {
             loop {
@@ -270,7 +271,7 @@ impl Fleet {
     }
 }
 
-/// Waits until the last task that had a store open is gone: this process keeps its lock file no longer.
+/// Waits until no task has the store open, that is, until this process has closed its lock file.
 pub async fn closed(store: &std::path::Path) {
     let lock = store.join("db/LOCK");
     let is_open = || {

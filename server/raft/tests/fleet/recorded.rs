@@ -1,4 +1,4 @@
-//! The stores that releases wrote, from `tests/data/releases`.
+//! Fixtures: the stores that past releases wrote, from `tests/data/releases`.
 
 #![allow(dead_code)]
 
@@ -14,11 +14,11 @@ const RELEASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/data/re
 pub const FIRST: &str = "12b4c14";
 pub const SECOND: &str = "5c8f601f";
 
-/// Data directories of three servers, unpacked.
+/// The unpacked data directories of three servers.
 pub struct Recorded {
     commit: &'static str,
     directory: TempDir,
-    /// Of the servers, by name.
+    /// Server IDs by name.
     pub ids: BTreeMap<String, u64>,
 }
 
@@ -52,13 +52,13 @@ impl Recorded {
     }
 }
 
-/// Kind, namespace, name and uid of every object, as the release's own API told them.
+/// Returns the kind, namespace, name and UID of every object, as the release's own API reported them.
 pub fn expected(commit: &str) -> BTreeSet<String> {
     let text = std::fs::read_to_string(format!("{RELEASES}/{commit}/store.objects")).unwrap();
     text.lines().map(str::to_owned).collect()
 }
 
-/// The same of what a replica has.
+/// Returns the kind, namespace, name and UID of every object in a replica.
 pub fn objects(replica: &Replica) -> BTreeSet<String> {
     let everything = RangeRequest {
         start: "/".into(),

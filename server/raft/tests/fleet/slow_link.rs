@@ -29,7 +29,7 @@ impl SlowLink {
         self.0.send_modify(|it| it.round_trip = round_trip);
     }
 
-    /// Holds back all data for `duration`.
+    /// Delays all data for `duration`.
     pub async fn pause(&self, duration: Duration) {
         self.0.send_modify(|it| it.paused = true);
         tokio::time::sleep(duration).await;

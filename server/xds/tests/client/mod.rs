@@ -1,7 +1,7 @@
-//! A client as Envoy is one, and a world that it is told of.
+//! A simulated xDS client that behaves like Envoy, and a simulated configuration source.
 //!
-//! The world: route configurations that lead to one cluster each, a listener for each route
-//! configuration, and the clusters that the routes lead to.
+//! The source has route configurations that each point to one cluster, a listener for each route configuration, and the
+//! clusters that the routes point to.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,7 +27,7 @@ fn resource(kind: Kind, name: &str, content: &str) -> Resource {
 
 #[derive(Default)]
 pub struct World {
-    /// Cluster and more text by route configuration.
+    /// The target cluster and additional content of each route configuration.
     routes: BTreeMap<String, (String, String)>,
     cluster_versions: BTreeMap<String, u32>,
     endpoint_versions: BTreeMap<String, u32>,
@@ -55,7 +55,7 @@ impl World {
         self.build();
     }
 
-    /// Another text, where there is such a route.
+    /// Changes the content of a route configuration, if it exists.
     pub fn touch_route(&mut self, route: &str) {
         if let Some((_, text)) = self.routes.get_mut(route) {
             text.push_str(" touched");
@@ -125,7 +125,7 @@ impl World {
         session.next(self)
     }
 
-    /// Versions of everything of a kind.
+    /// Returns the versions of all resources of a type.
     pub fn expected(&self, kind: Kind) -> BTreeMap<String, u64> {
         let table = match kind {
             Kind::Cluster => &*self.clusters,
@@ -136,7 +136,7 @@ impl World {
         versions(table)
     }
 
-    /// Versions of what a client that follows references needs of a kind.
+    /// Returns the versions of the resources of a type that the client needs by following references.
     pub fn needed(&self, kind: Kind, client: &Client) -> BTreeMap<String, u64> {
         let mut all = self.expected(kind);
         if kind == Kind::Endpoint {
@@ -195,8 +195,8 @@ impl View for World {
     }
 }
 
-/// Takes in what it is sent as Envoy does: after clusters it asks for their endpoints before it
-/// acknowledges, after listeners for their routes.
+/// Handles responses as Envoy does: before it ACKs clusters it subscribes to their endpoints, and before it ACKs
+/// listeners it subscribes to their routes.
 pub struct Client {
     protocol: Protocol,
     session: Session,
@@ -204,11 +204,11 @@ pub struct Client {
     subscribed: BTreeMap<Kind, BTreeSet<String>>,
     nonces: BTreeMap<Kind, u64>,
     refers: fn(&Resource) -> Vec<String>,
-    /// Whether routes are those of a [`World`].
+    /// True if routes come from a [`World`], so that their cluster references can be checked.
     checks: bool,
 }
 
-/// What a cluster or listener of a [`World`] refers to: endpoints of its own name, its routes.
+/// Returns the name that a [`World`] resource refers to: a cluster's endpoints or a listener's routes.
 fn world_references(resource: &Resource) -> Vec<String> {
     vec![resource.name.trim_start_matches("l-").to_owned()]
 }
@@ -221,7 +221,7 @@ impl Client {
         }
     }
 
-    /// A client that finds names of endpoints in clusters and of routes in listeners by `refers`.
+    /// Creates a client that uses `refers` to find the endpoint names in clusters and the route names in listeners.
     pub fn reading(protocol: Protocol, refers: fn(&Resource) -> Vec<String>) -> Client {
         Client {
             refers,
@@ -247,15 +247,15 @@ impl Client {
             .expect("the client should be subscribed to this type")
     }
 
-    /// Asks for clusters and listeners.
+    /// Subscribes to clusters and listeners.
     pub fn connect(&mut self) {
         for kind in [Kind::Cluster, Kind::Listener] {
             self.send_request(kind, None, &[], &[]);
         }
     }
 
-    /// A new stream, on which it says what it has. In the state of the world it cannot: there it
-    /// begins as one that has just started.
+    /// Opens a new stream and reports the versions that the client has. The state-of-the-world protocol cannot do that,
+    /// so there the client starts empty.
     pub fn reconnect(&mut self) {
         self.session = Session::new(self.protocol);
         self.nonces.clear();
@@ -276,12 +276,12 @@ impl Client {
         self.session.next(view)
     }
 
-    /// What it is subscribed to of a kind, by name.
+    /// Returns the names of a type that the client subscribes to.
     pub fn subscribed(&self, kind: Kind) -> BTreeSet<String> {
         self.subscribed.get(&kind).cloned().unwrap_or_default()
     }
 
-    /// Takes a response in, or refuses it.
+    /// Applies and ACKs a response, or NACKs it with the given message.
     pub fn receive(&mut self, response: &Response, nack: Option<&str>) {
         let kind = response.kind;
         self.nonces.insert(kind, response.nonce);
@@ -292,7 +292,7 @@ impl Client {
             }
             let asked = self.subscribed.get(&kind);
             for one in &response.resources {
-                // What was under way when it was unsubscribed from is passed over.
+                // Ignore resources that were in flight when the client unsubscribed.
                 if kind.is_complete() || asked.is_some_and(|asked| asked.contains(&*one.name)) {
                     held.insert(one.name.to_string(), Resource::clone(one));
                 }
@@ -312,7 +312,7 @@ impl Client {
         self.send_request(kind, nack, &[], &[]);
     }
 
-    /// Every route leads to a cluster that is there.
+    /// Asserts that every route points to a cluster that the client has.
     fn check(&self) {
         let clusters = self.held(Kind::Cluster);
         for (name, route) in self.held.get(&Kind::Route).into_iter().flatten() {
@@ -325,7 +325,7 @@ impl Client {
         }
     }
 
-    /// Asks for what `of` refers to and no longer for what it does not.
+    /// Updates the subscription for `kind` to exactly the names that resources of type `of` refer to.
     fn subscribe_to_references(&mut self, kind: Kind, of: Kind) {
         let refers = self.refers;
         let held = self.held.get(&of).into_iter().flatten();
@@ -379,7 +379,7 @@ impl Client {
                     initial_resource_versions: held
                         .map(|(name, one)| (name.clone(), version(one.version)))
                         .collect(),
-                    // A change of names alone is no answer.
+                    // A request that only changes the subscription is not an ACK, so it has no nonce.
                     response_nonce: nonce.filter(|_| !asks).unwrap_or_default(),
                     error_detail,
                     ..DeltaDiscoveryRequest::default()
@@ -389,19 +389,19 @@ impl Client {
         taken.expect("the client's request should be valid");
     }
 
-    /// Takes everything in; answers what came.
+    /// ACKs all pending responses and returns them.
     pub fn drain(&mut self, world: &mut dyn View) -> Vec<Response> {
         self.exchange(world, |_| None)
     }
 
-    /// Takes or refuses everything that comes.
+    /// ACKs or NACKs all pending responses and returns them.
     pub fn exchange(
         &mut self,
         world: &mut dyn View,
         nack: impl Fn(Kind) -> Option<&'static str>,
     ) -> Vec<Response> {
         let mut sent = Vec::new();
-        // A response of each kind may be under way before the first is answered.
+        // One response of each type may be in flight before the first is acknowledged.
         loop {
             let mut round = Vec::new();
             while let Some(response) = self.next(world) {

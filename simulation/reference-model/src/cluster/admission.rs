@@ -1,5 +1,4 @@
-//! The stages of admission that go by other objects: a namespace that ends takes nothing new, what may be in use is protected,
-//! and quotas are kept.
+//! Admission plugins that depend on other objects: NamespaceLifecycle, StorageObjectInUseProtection and ResourceQuota.
 
 use serde_json::{Value, json};
 use trireme_model::kinds::{self, Kind, Kinds};
@@ -15,7 +14,7 @@ fn quota(stored: &Value) -> Quota {
 }
 
 impl World {
-    /// What becomes of a new object; or why there is none.
+    /// Runs the admission plugins on a new object, which they may mutate or reject.
     pub(super) fn admit_new(&mut self, kind: &Kind, object: &mut Value) -> Result<(), Rejection> {
         if kind.is_namespaced() {
             let namespace = meta::namespace(object);
@@ -38,7 +37,7 @@ impl World {
         self.charge(kind, object)
     }
 
-    /// Adds a new object to what its namespace's quotas say to be in use.
+    /// Adds a new object's usage to the quotas of its namespace, and rejects the object if it exceeds one.
     fn charge(&mut self, kind: &Kind, object: &Value) -> Result<(), Rejection> {
         let mut charged: Vec<(Id, Value)> = Vec::new();
         for (id, stored) in &self.objects {
@@ -81,7 +80,8 @@ impl World {
         Ok(())
     }
 
-    /// Counts anew what a quota's status says to be in use: who writes it may not have been told of the newest objects.
+    /// Recalculates `status.used` of a quota, because the controller that writes it may not have seen the latest
+    /// objects.
     pub(super) fn recount(&self, stored: &mut Value) {
         let current = quota(stored);
         let spec = current.spec.unwrap_or_default();

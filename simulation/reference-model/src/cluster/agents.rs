@@ -1,4 +1,4 @@
-//! Node agents: pods start and stop, leases are renewed.
+//! Model node agents (kubelets), which start and stop pods and renew node Leases.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use super::api::is_terminated;
 use super::{World, at, is_ready};
 
 impl World {
-    /// One node agent does the next thing for one pod. Answers whether there was anything to do.
+    /// Performs the next action of one node agent for one pod. Returns false if there was nothing to do.
     pub(super) fn run_pods(&mut self) -> bool {
         if self.machines.is_some() {
             return self.run_machines();
@@ -76,7 +76,7 @@ impl World {
         true
     }
 
-    /// The containers of all running pods that may end do so.
+    /// Terminates all running pods that have `restartPolicy: Never`, with the given exit code.
     pub fn terminate_pods(&mut self, exit_code: i32) {
         let phase = if exit_code == 0 {
             "Succeeded"
@@ -107,7 +107,8 @@ impl World {
         }
     }
 
-    /// One node agent removes the directory of a volume that is to go, and lets the volume go.
+    /// Lets one node agent clean up a local-path volume that is being deleted, which removes the PersistentVolume.
+    /// Returns false if there is none.
     pub(super) fn remove_directories(&mut self) -> bool {
         let is_due = |object: &Value| {
             let finalizers = meta::finalizers(object);
@@ -125,7 +126,7 @@ impl World {
         true
     }
 
-    /// Tells the view what pods use, where that is known.
+    /// Publishes the configured resource usage of ready pods to the view.
     pub fn measure(&mut self) {
         if self.usage.is_empty() {
             return;
@@ -153,7 +154,7 @@ impl World {
         }
     }
 
-    /// Every live node's agent renews its Lease and, where the API thinks otherwise, its status.
+    /// Renews the Lease of every live node, and restores its Ready condition if necessary.
     pub fn heartbeat(&mut self) {
         for node in self.alive.clone() {
             let lease = (

@@ -1,4 +1,4 @@
-//! The API: objects with Kubernetes' rules of precondition, deletion and generation.
+//! The model API server, with Kubernetes' rules for preconditions, deletion and `metadata.generation`.
 
 use std::collections::BTreeMap;
 
@@ -29,7 +29,7 @@ pub(crate) fn merge(target: &mut Value, patch: &Value) {
     }
 }
 
-/// What the API does with an object before it judges it.
+/// Checks an object against its schema and applies the defaults, as the API server does before validation.
 fn admit(kind: &Kind, object: &mut Value) -> Result<(), Rejection> {
     schema::check(kind, object, schema::FieldValidation::Strict)
         .map_err(|status| Rejection::Invalid(vec![status.message]))?;
@@ -37,7 +37,7 @@ fn admit(kind: &Kind, object: &mut Value) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Whether it is a pod that runs no more.
+/// Returns true if the object is a pod in a terminal phase.
 pub(super) fn is_terminated(object: &Value) -> bool {
     matches!(
         at(object, "/status/phase").as_str(),
@@ -187,7 +187,8 @@ impl World {
         Ok(())
     }
 
-    /// Whether another Service has an address that this one is to have: each is a key, taken with the status.
+    /// Returns true if another Service already has one of this Service's load balancer IPs. The real API reserves each
+    /// IP as a key together with the status update.
     fn has_address_conflict(&self, id: &Id, service: &Value) -> bool {
         let wanted = metallb::allocated_ips(service);
         let others = self.objects.iter();
@@ -228,7 +229,7 @@ impl World {
             "Orphan" => finalizers.push(json!("orphan")),
             _ => {}
         }
-        // Nothing is left to wind down.
+        // These objects have no graceful termination period.
         let immediately = kind != kinds::POD
             || grace == Some(0)
             || at(&object, "/spec/nodeName").is_null()
@@ -250,7 +251,7 @@ impl World {
             }
             self.store(id, object);
         } else if grace == Some(0) && at(&object, "/metadata/deletionGracePeriodSeconds") != 0 {
-            // Somebody's finalizer keeps it; its grace is over all the same.
+            // A finalizer keeps the object, but its grace period still ends.
             object["metadata"]["deletionGracePeriodSeconds"] = json!(0);
             self.store(id, object);
         }
@@ -284,7 +285,7 @@ impl World {
                 if *subresource == Subresource::Status {
                     patch = json!({"metadata": patch["metadata"], "status": patch["status"]});
                 }
-                // The scale's replicas are the object's.
+                // A patch of the scale subresource applies directly to the object's replicas.
                 self.patch(
                     kind,
                     ObjectKey::new(namespace.clone(), name.clone()),
@@ -332,7 +333,8 @@ impl World {
             Action::FinalizeNamespace { object, .. } => {
                 let id = Self::id(kinds::NAMESPACE, object);
                 self.check_preconditions(&id, object)?;
-                // Whoever decided it may not have been told of the newest ones, so the executor looks.
+                // The controller may not have seen the latest objects, so the executor checks that the namespace is
+                // empty.
                 let mut left = self.objects.keys();
                 if left.any(|(_, key)| key.namespace == id.1.name) {
                     return Err(Rejection::Conflict);
@@ -345,7 +347,8 @@ impl World {
                 name,
                 patch,
             } => {
-                // As above.
+                // The controller may not have seen the latest objects, so the executor checks that no custom resources
+                // remain.
                 let mut left = self.objects.keys();
                 if left.any(|(kind, _)| Some(kind) == objects.as_ref()) {
                     return Err(Rejection::Conflict);

@@ -1,4 +1,4 @@
-//! Time that goes from one event to the next: what is due, what ends, and the nodes' signs of life in between.
+//! Discrete-event time for the model cluster: advances to the next timer, task completion or node heartbeat.
 
 use jiff::SignedDuration;
 use trireme_controllers::ObjectKey;
@@ -7,17 +7,18 @@ use trireme_model::kinds;
 use super::World;
 use super::invariants::Violation;
 
-/// Nodes give a sign of life as often as this: often enough for a node to count as well beside one that is silent.
+/// Heartbeat interval while a node is down. It is short enough that the other nodes count as healthy compared with the
+/// unresponsive one.
 const DEGRADED_HEARTBEAT_INTERVAL: SignedDuration = SignedDuration::from_secs(4);
-/// And so often while all of them can be heard: just before anybody would miss them.
+/// Heartbeat interval while all nodes are up. It is just short enough that no node is considered unresponsive.
 const HEARTBEAT_INTERVAL: SignedDuration = SignedDuration::from_secs(9);
-/// Time never stands still.
+/// Minimum time step, so that time always advances.
 const MIN_TIME_STEP: SignedDuration = SignedDuration::from_millis(1);
-/// Pause of a key whose write was refused for good: the executor's longest.
+/// Retry delay of a key whose write was forbidden. It equals the executor's maximum backoff.
 const FORBIDDEN_BACKOFF: SignedDuration = SignedDuration::from_secs(30);
 
 impl World {
-    /// How much has happened so far: where it is the same, nothing that can be seen has changed.
+    /// Returns a counter of all changes so far. If it is unchanged, no observable state has changed.
     pub fn changes(&self) -> u64 {
         self.revision + self.machines.as_ref().map_or(0, |it| it.changes())
     }
@@ -28,7 +29,7 @@ impl World {
         *timer = due.min(*timer);
     }
 
-    /// Lets time pass; `look` sees every moment.
+    /// Advances time by `seconds`, and calls `observe` after every step.
     pub fn run_for(&mut self, seconds: i64, mut observe: impl FnMut(&World)) {
         let end = self.now + SignedDuration::from_secs(seconds);
         loop {
@@ -59,10 +60,11 @@ impl World {
         }
     }
 
-    /// Whether nobody writes any more: not a new leader that looks at everything, and not as time passes.
+    /// Checks that the cluster is quiescent: no controller writes after a leader change and resync, or while time
+    /// passes.
     ///
     /// # Errors
-    /// Who does.
+    /// Returns the names of the controllers that wrote.
     pub fn check_quiescent(&mut self, seconds: i64) -> Result<(), Violation> {
         self.settle();
         let before = self.writes_by_controller.clone();

@@ -1,6 +1,7 @@
-//! Volumes that drivers attach to nodes: the drivers' side, and the nodes'.
+//! Model of CSI volume attachment, for both the driver and the node.
 //!
-//! A node says which volumes it uses, and mounts one when its own status has it among the attached ones, too.
+//! A node reports its volumes in `status.volumesInUse`, and mounts one only when it is also listed in
+//! `status.volumesAttached`.
 
 use serde_json::{Value, json};
 use trireme_controllers::ObjectKey;
@@ -16,7 +17,7 @@ fn items<'a>(value: &'a Value, path: &str) -> impl Iterator<Item = &'a Value> {
 }
 
 impl World {
-    /// What statuses call the attached volumes of a pod.
+    /// Returns the names under which node statuses list a pod's attachable volumes.
     pub fn disks_of(&self, pod: &Value) -> Vec<String> {
         let text = |value: Value| value.as_str().unwrap_or_default().to_owned();
         items(pod, "/spec/volumes")
@@ -35,7 +36,7 @@ impl World {
             .collect()
     }
 
-    /// Whether a pod's node may mount all that the pod has.
+    /// Returns true if the pod's node may mount all of the pod's volumes.
     pub(super) fn has_disks(&self, pod: &Value) -> bool {
         let disks = self.disks_of(pod);
         let node = at(pod, "/spec/nodeName");
@@ -48,7 +49,8 @@ impl World {
         })
     }
 
-    /// One driver attaches a volume, or one node says anew what it uses. Answers whether there was anything to do.
+    /// Lets one driver attach a volume, or one node update its `volumesInUse`. Returns false if there was nothing to
+    /// do.
     pub(super) fn step_attachments(&mut self) -> bool {
         let mut stored_kinds = self.objects.keys().map(|(kind, _)| kind);
         if !stored_kinds.any(|kind| kind == kinds::VOLUME_ATTACHMENT) {
@@ -73,7 +75,7 @@ impl World {
                 .filter(|pod| at(pod, "/spec/nodeName") == *name && !is_terminated(pod))
                 .flat_map(|pod| self.disks_of(pod))
                 .collect();
-            // Also what somebody has taken out of the API by force.
+            // Include running pods that have been force-deleted from the API.
             let running = self.running().filter(|it| it.node == name);
             used.extend(running.flat_map(|it| it.disks.iter().cloned()));
             used.sort();

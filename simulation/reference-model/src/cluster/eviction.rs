@@ -1,4 +1,5 @@
-//! Evictions: deletions that ask the pod's budget first, and take their share of it.
+//! Model of the Eviction API: deletes a pod if its PodDisruptionBudget allows it, and records the disruption in the
+//! budget.
 
 use serde_json::{Value, json};
 use trireme_controllers::ObjectKey;
@@ -15,10 +16,10 @@ fn covers(budget: &Value, pod: &Value) -> bool {
 }
 
 impl World {
-    /// Deletes a pod as `kubectl drain` does.
+    /// Evicts a pod as `kubectl drain` does.
     ///
     /// # Errors
-    /// [`Rejection::Forbidden`] where its budget lets none go now.
+    /// Returns [`Rejection::Forbidden`] if the pod's budget allows no disruption.
     pub fn evict(&mut self, namespace: &str, name: &str) -> Result<(), Rejection> {
         let id = (kinds::POD.clone(), ObjectKey::new(namespace, name));
         let mut pod = self.objects.get(&id).cloned().ok_or(Rejection::NotFound)?;
@@ -49,7 +50,7 @@ impl World {
     }
 }
 
-/// Whether pods that are not ready cost a budget nothing.
+/// Returns true if the budget has enough healthy pods that an unready pod can be evicted without using it.
 fn has_enough_healthy(budget: &Value) -> bool {
     let count = |field: &str| budget["status"][field].as_i64().unwrap_or(0);
     count("desiredHealthy") > 0 && count("currentHealthy") >= count("desiredHealthy")

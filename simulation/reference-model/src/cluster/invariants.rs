@@ -1,4 +1,5 @@
-//! What holds at every moment, whatever the decisions have missed. An error says what does not.
+//! Safety invariants that must hold at every step, however stale the controllers' view is. Each check returns a
+//! description of the violation.
 
 use std::collections::BTreeMap;
 
@@ -49,7 +50,7 @@ pub enum Violation {
     NotQuiescent { writers: String, last_event: String },
 }
 
-/// How far a rollout may go.
+/// The replica count, `maxSurge` and `maxUnavailable` of a rollout.
 #[derive(Clone, Copy, Debug)]
 pub struct Bounds {
     pub replicas: i64,
@@ -61,7 +62,8 @@ fn belongs(object: &Value, app: &str) -> bool {
     object["metadata"]["labels"]["app"] == app
 }
 
-/// A Deployment's sizes, pods and readiness, while its pods get ready and nobody else takes any.
+/// Checks a Deployment's ReplicaSet sizes, pod count and ready pods against the bounds. Assumes that its pods become
+/// ready and that nothing else deletes them.
 pub fn within_bounds(world: &World, app: &str, bounds: Bounds) -> Result<(), Violation> {
     let Bounds {
         replicas,
@@ -106,7 +108,7 @@ pub fn within_bounds(world: &World, app: &str, bounds: Bounds) -> Result<(), Vio
     Ok(())
 }
 
-/// No pod was ever given two nodes.
+/// Checks that no pod was bound more than once.
 pub fn bound_once(world: &World) -> Result<(), Violation> {
     match world.binds.iter().find(|(_, count)| **count > 1) {
         Some((uid, count)) => Err(Violation::BoundRepeatedly {
@@ -117,7 +119,7 @@ pub fn bound_once(world: &World) -> Result<(), Violation> {
     }
 }
 
-/// No address out of a pool is two Services'.
+/// Checks that no load balancer IP is assigned to two Services.
 pub fn addresses_are_unique(world: &World) -> Result<(), Violation> {
     let mut owners: BTreeMap<&str, Value> = BTreeMap::new();
     for service in world.all(kinds::SERVICE) {
@@ -135,7 +137,7 @@ pub fn addresses_are_unique(world: &World) -> Result<(), Violation> {
     Ok(())
 }
 
-/// Thousandths of a core.
+/// Parses a CPU quantity into millicores.
 fn millicores(quantity: &Value) -> i64 {
     let text = quantity.as_str().unwrap_or("0");
     match text.strip_suffix('m') {
@@ -144,7 +146,7 @@ fn millicores(quantity: &Value) -> i64 {
     }
 }
 
-/// No node runs pods that ask for more cores than it has.
+/// Checks that the CPU requests on each node do not exceed its allocatable CPU.
 pub fn not_overcommitted(world: &World) -> Result<(), Violation> {
     let mut used: BTreeMap<String, i64> = BTreeMap::new();
     for pod in world.active_pods() {

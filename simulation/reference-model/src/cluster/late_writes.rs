@@ -1,13 +1,13 @@
-//! What was on its way when a leader died: it arrives at any later moment, while another one leads. Whatever it rests on has
-//! to be in it: uid, version, name.
+//! Writes that are in flight when a leader crashes. They can arrive at any later time, under a new leader, so each must
+//! carry its own preconditions: UID, resource version or name.
 
 use trireme_controllers::{Action, Intent};
 use trireme_model::meta;
 
 use super::World;
 
-/// Whether it says of what it is a part. One more object under a name that was drawn cannot be told from one that is wanted:
-/// it is made, and taken away again as surplus.
+/// Returns true if the write identifies its target object. A create with `generateName` does not: a late one is
+/// indistinguishable from a wanted one, so the object is created and later deleted as surplus.
 fn has_fixed_target(intent: &Intent) -> bool {
     match &intent.action {
         Action::Create { object, .. } => meta::generate_name(object).is_empty(),
@@ -17,7 +17,7 @@ fn has_fixed_target(intent: &Intent) -> bool {
 }
 
 impl World {
-    /// The leader dies when it has sent the first of these writes, all that may go together.
+    /// Crashes the leader after it has sent the first wave of the remaining writes, which stay in flight.
     pub(super) fn crash_in_flight(&mut self, rest: &[&Intent]) {
         if !self.late_writes {
             return;
@@ -29,14 +29,14 @@ impl World {
         self.late.extend(sent.copied().cloned());
     }
 
-    /// One of them arrives. Answers whether there was any.
+    /// Delivers one in-flight write, chosen at random. Returns false if there is none.
     pub(super) fn deliver_late_write(&mut self) -> bool {
         if self.late.is_empty() {
             return false;
         }
         let index = self.random(self.late.len() as u64) as usize;
         let intent = self.late.swap_remove(index);
-        // Nobody waits for the answer any more.
+        // The leader that sent the write has crashed, so the result is ignored.
         self.execute(&intent).ok();
         true
     }

@@ -1,5 +1,6 @@
-//! Machines: what really runs on nodes, which is not always what the API says. One that is cut off goes on with what it runs and
-//! hears of nothing; one without power runs nothing, and knows afterwards that all of it has ended.
+//! Model of the containers that actually run on nodes, which can differ from the state in the API. A partitioned node
+//! keeps running its pods and receives no updates. A powered-off node runs nothing, and reports its pods as terminated
+//! when it returns.
 
 use std::collections::BTreeMap;
 
@@ -12,37 +13,38 @@ use trireme_model::{kinds, meta};
 use super::api::is_terminated;
 use super::{World, is_ready};
 
-/// What a container says that was told to end, or that lost its machine.
+/// Exit code of a container that was killed or whose node lost power.
 const KILLED: i32 = 137;
 const INDEX: &str = "batch.kubernetes.io/job-completion-index";
 
-/// What the pods of an application do, where they do not run for ever.
+/// Behaviour of an application whose pods run to completion.
 #[derive(Clone, Copy, Debug)]
 pub struct Task {
     pub seconds: i64,
-    /// So many attempts fail before one ends well: of each index of an indexed Job, of all pods of others.
+    /// Number of attempts that fail before one succeeds. It applies per index for an Indexed Job, and across all pods
+    /// otherwise.
     pub failures: u32,
 }
 
-/// The pods of an application with one index; without one it is empty.
+/// An application and a completion index. The index is empty for pods that have none.
 type Work = (String, String);
 
-/// A pod whose containers run.
+/// A pod whose containers are running.
 #[derive(Clone, Debug)]
 pub struct Running {
     pub pod: ObjectKey,
     pub uid: String,
     pub node: String,
-    /// The claims that it mounts, by their uids.
+    /// The PersistentVolumeClaims that the pod mounts, by UID.
     pub claims: BTreeMap<String, ObjectKey>,
-    /// What statuses call the volumes that a driver has attached for it.
+    /// The pod's attached volumes, named as in node statuses.
     pub disks: Vec<String>,
     work: Work,
     ends: Option<Timestamp>,
 }
 
 impl Running {
-    /// The number of its index, where it has one.
+    /// Returns the pod's completion index, if it has one.
     pub fn index(&self) -> Option<i64> {
         self.work.1.parse().ok()
     }
@@ -50,21 +52,21 @@ impl Running {
 
 #[derive(Clone, Debug, Default)]
 pub struct Machines {
-    /// By the pods' label `app`.
+    /// Tasks by the pods' `app` label.
     tasks: BTreeMap<String, Task>,
-    /// How many pods of each application ended well.
+    /// Number of pods that succeeded, by application.
     successes: BTreeMap<String, i64>,
-    /// By uid.
+    /// Running pods by UID.
     running: BTreeMap<String, Running>,
-    /// Pods that have ended, and how, until the API was told.
+    /// Exit codes of terminated pods by UID, to be reported to the API.
     exits: BTreeMap<String, i32>,
-    /// Attempts that came to their own end.
+    /// Number of attempts that ran to completion without being killed.
     attempts: BTreeMap<Work, u32>,
     changes: u64,
 }
 
 impl Machines {
-    /// Whose pods with these labels `app` do something and end; all others run for ever.
+    /// Creates the model. Pods with one of these `app` labels run their task and exit; all others run forever.
     pub fn new(tasks: impl IntoIterator<Item = (String, Task)>) -> Machines {
         Machines {
             tasks: tasks.into_iter().collect(),
@@ -72,7 +74,7 @@ impl Machines {
         }
     }
 
-    /// How many pods of an application came to their own end, and a good one.
+    /// Returns how many pods of an application ran to completion successfully.
     pub fn successes(&self, app: &str) -> i64 {
         self.successes.get(app).copied().unwrap_or(0)
     }
@@ -81,7 +83,7 @@ impl Machines {
         self.changes
     }
 
-    /// When pods end by themselves.
+    /// Returns the times at which running tasks will complete.
     pub(super) fn ends(&self) -> impl Iterator<Item = Timestamp> + '_ {
         self.running.values().filter_map(|it| it.ends)
     }
@@ -93,7 +95,7 @@ impl Machines {
         }
     }
 
-    /// The exit code of a pod that comes to its own end.
+    /// Records a completed attempt and returns its exit code.
     fn result(&mut self, work: &Work) -> i32 {
         let attempts = self.attempts.entry(work.clone()).or_default();
         *attempts += 1;
@@ -106,20 +108,20 @@ impl Machines {
     }
 }
 
-/// What a machine does next for a pod.
+/// The next action of a node for a pod.
 #[derive(Clone, Copy, Debug)]
 enum Step {
     Start,
-    /// Tells that it is ready.
+    /// Report the pod as ready.
     ReportReady,
     Stop,
-    /// Tells how it ended.
+    /// Report the pod as terminated with this exit code.
     ReportExit(i32),
-    /// Has the object deleted: nothing is left of the pod.
+    /// Delete the pod object, because its containers are gone.
     ConfirmDeletion,
 }
 
-/// Sets one condition of a pod and leaves the others as they are.
+/// Sets one condition of a pod and leaves the others unchanged.
 pub(super) fn set_condition(pod: &mut Value, type_: &str, holds: bool, at: &str) {
     let status = if holds { "True" } else { "False" };
     let condition = json!({"type": type_, "status": status, "lastTransitionTime": at});
@@ -132,7 +134,7 @@ pub(super) fn set_condition(pod: &mut Value, type_: &str, holds: bool, at: &str)
     }
 }
 
-/// Whether a container that ended so is started again in its pod.
+/// Returns true if the pod's restart policy restarts a container with this exit code.
 fn restarts(pod: &Value, code: i32) -> bool {
     match pod["spec"]["restartPolicy"].as_str() {
         Some("Never") => false,
@@ -154,18 +156,18 @@ fn restart_count(pod: &Value) -> i64 {
 }
 
 impl World {
-    /// Pods that run on some machine, whatever the API says.
+    /// Returns the pods that are actually running on any node, regardless of the API state.
     pub fn running(&self) -> impl Iterator<Item = &Running> {
         let machines = self.machines.iter();
         machines.flat_map(|machines| machines.running.values())
     }
 
-    /// Nobody hears of the node any more, and it hears of nothing; its pods run on.
+    /// Partitions a node from the API. Its pods keep running.
     pub fn partition(&mut self, node: &str) {
         self.alive.remove(node);
     }
 
-    /// The node ends at once, with all that it runs.
+    /// Powers off a node, which kills all of its pods.
     pub fn power_off(&mut self, node: &str) {
         self.alive.remove(node);
         let on_it = self.running().filter(|it| it.node == node);
@@ -177,13 +179,13 @@ impl World {
         }
     }
 
-    /// The node can be heard again.
+    /// Reconnects a node to the API.
     pub fn reconnect(&mut self, node: &str) {
         self.alive.insert(node.to_owned());
         self.heartbeat();
     }
 
-    /// Pods whose time has come end.
+    /// Completes the tasks whose run time has elapsed.
     pub(super) fn complete_tasks(&mut self) {
         let Some(machines) = &mut self.machines else {
             return;
@@ -205,7 +207,7 @@ impl World {
         let exit = machines.exits.get(uid).copied();
         let terminating = meta::deletion_timestamp(pod).is_some();
         if terminating || is_terminated(pod) {
-            // Somebody's finalizer keeps the object.
+            // A finalizer keeps the object.
             let is_kept = meta::deletion_grace_period_seconds(pod) == Some(0)
                 && !meta::finalizers(pod).is_empty();
             return match (runs, is_terminated(pod)) {
@@ -221,14 +223,14 @@ impl World {
         }
     }
 
-    /// One machine does the next thing for one pod. Answers whether there was anything to do.
+    /// Performs the next action of one node for one pod. Returns false if there was nothing to do.
     pub(super) fn run_machines(&mut self) -> bool {
         let Some(machines) = &self.machines else {
             return false;
         };
         let mut due: Vec<(ObjectKey, String, Step)> = Vec::new();
         for it in self.running().filter(|it| self.alive.contains(&it.node)) {
-            // The object is gone, by force or with another in its place.
+            // The pod object was force-deleted or replaced.
             let stored = self.get(kinds::POD, &it.pod.namespace, &it.pod.name);
             if stored.is_none_or(|pod| meta::uid(pod) != it.uid) {
                 due.push((it.pod.clone(), it.uid.clone(), Step::Stop));

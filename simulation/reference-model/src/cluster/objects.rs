@@ -1,4 +1,4 @@
-//! What a test or a workload asks of the cluster and puts into it.
+//! Helpers for tests and workloads to query, create and modify objects in the model cluster.
 
 use serde_json::{Value, json};
 use trireme_controllers::{ObjectKey, Plan};
@@ -19,7 +19,7 @@ impl World {
             .get(&(kind.clone(), ObjectKey::new(namespace, name)))
     }
 
-    /// Pods that are neither finished nor being deleted.
+    /// Returns the pods that are neither finished nor being deleted.
     pub fn active_pods(&self) -> Vec<&Value> {
         self.all(kinds::POD)
             .into_iter()
@@ -85,10 +85,10 @@ impl World {
         self.create(kinds::DEPLOYMENT, object).unwrap();
     }
 
-    /// Changes an object as `kubectl patch --type merge` does.
+    /// Patches an object as `kubectl patch --type merge` does.
     ///
     /// # Errors
-    /// What the API says against it.
+    /// Returns the API's rejection.
     pub fn change(&mut self, kind: &Kind, key: &ObjectKey, patch: &Value) -> Result<(), Rejection> {
         let known = self.objects.get(&(kind.clone(), key.clone()));
         let mut object = known.cloned().ok_or(Rejection::NotFound)?;
@@ -96,7 +96,8 @@ impl World {
         self.update(kind, object)
     }
 
-    /// Carries out the first writes of a plan that was made by others than the controllers here. Answers how many took place.
+    /// Executes the first `limit` intents of a plan that was not made by this cluster's controllers. Returns how many
+    /// succeeded.
     pub fn execute_external_plan(&mut self, plan: &Plan, limit: usize) -> u64 {
         let mut written = 0;
         for intent in plan.intents.iter().take(limit) {
@@ -105,7 +106,7 @@ impl World {
         written
     }
 
-    /// Changes an object as a user would.
+    /// Updates an object as a user would.
     pub fn edit(&mut self, kind: &Kind, name: &str, change: impl FnOnce(&mut Value)) {
         let namespace = if kind.is_namespaced() { "default" } else { "" };
         let mut object = self.get(kind, namespace, name).unwrap().clone();

@@ -1,5 +1,6 @@
-//! A controller as kube-rs' users write it, and a user of it: a definition, an owned object, status by server-side apply, and a
-//! finalizer. It works on the cluster of `KUBECONFIG`, and ends well when all was reconciled.
+//! A typical kube-rs controller and a client that exercises it. It covers a CRD, an owned object, status updates by
+//! server-side apply and a finalizer. It runs against the cluster in `KUBECONFIG` and exits successfully once
+//! everything is reconciled.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +23,7 @@ const TIMEOUT: Duration = Duration::from_secs(90);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const NAME: &str = "note";
 
-/// A text that is to stand in a ConfigMap.
+/// Text that the controller copies into a ConfigMap.
 #[derive(CustomResource, Serialize, Deserialize, Clone, Debug, JsonSchema)]
 #[kube(group = "parity.example.com", version = "v1", kind = "Note")]
 #[kube(namespaced, status = "NoteStatus")]
@@ -106,7 +107,7 @@ async fn exercise_controller(client: Client) -> Result<()> {
         };
         await_condition(notes.clone(), NAME, seen).await?;
     }
-    // What it owns comes back, and goes with its owner.
+    // The owned ConfigMap is recreated when deleted, and is garbage collected with its owner.
     maps.delete(NAME, &DeleteParams::default()).await?;
     await_condition(maps.clone(), NAME, says("two")).await?;
     notes.delete(NAME, &DeleteParams::default()).await?;

@@ -1,4 +1,4 @@
-//! Many clients that watch the same objects: how soon all of them hear of a write.
+//! Watch fan-out benchmark: the time until a write reaches many clients that watch the same objects.
 
 use std::time::Duration;
 
@@ -16,16 +16,16 @@ use crate::release::client::{Client, JSON};
 use crate::release::load::Load;
 
 const WATCHED: &str = "watched";
-/// What the names of the measured objects begin with: every namespace has a ConfigMap of its own, too.
+/// Name prefix of the measured objects. It distinguishes them from the ConfigMap that every namespace has.
 const EVENT: &str = "event-";
-/// How long an event may take to come to all.
+/// Timeout for an event to reach all watchers.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
-/// Connections that are opened before they are used: the servers close those that ask for nothing.
+/// Connections are opened in batches of this size, because the servers close connections that send no request.
 const CONNECT_BATCH_SIZE: usize = 50;
-/// Files that this program and the servers have open beside the watchers' connections.
+/// Open files that this process and the servers need in addition to the watch connections.
 const OTHER_FILES: u64 = 1024;
 
-/// Lets this program, and those that it starts, have a connection for each watcher.
+/// Raises the open file limit of this process and its children to allow one connection per watcher.
 pub fn allow_connections(watchers: u16) -> anyhow::Result<()> {
     let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
     let wanted = u64::from(watchers) + OTHER_FILES;
@@ -37,7 +37,7 @@ pub fn allow_connections(watchers: u16) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Median and 99th percentile of the time from the moment when a write is sent until a watcher has its event.
+/// Returns the median and p99 of the time from sending a write until a watcher receives its event.
 pub async fn measure(
     load: &Load,
     watchers: u16,
@@ -54,7 +54,7 @@ pub async fn measure(
     while tasks.len() < usize::from(watchers) {
         let left = usize::from(watchers) - tasks.len();
         for mut client in load.clients(left.min(CONNECT_BATCH_SIZE)).await? {
-            // From here on it misses nothing.
+            // Once the response headers arrive, the watch receives all later events.
             let response = client.send(JSON, Method::GET, &path, None).await?;
             tasks.spawn(report_arrivals(
                 client,
@@ -94,7 +94,7 @@ pub async fn measure(
     Ok((times[last / 2], times[last * 99 / 100]))
 }
 
-/// Tells when each event comes. Keeps the client, whose connection it is.
+/// Reports the arrival time of each event. Holds the client to keep its connection open.
 async fn report_arrivals(
     _client: Client,
     mut lines: Incoming,

@@ -1,4 +1,4 @@
-//! What is measured: memory, the time until a change is in force, and what a change costs the servers.
+//! Mesh measurements: proxy memory, configuration propagation latency, and server CPU per change.
 
 use std::fmt;
 use std::time::{Duration, Instant};
@@ -13,24 +13,24 @@ use super::traffic::Caller;
 use crate::control_plane::ControlPlane;
 use crate::process;
 
-/// Each proxy is asked this often whether the change is in force: what is measured is at most this much too long.
-/// More often, a hundred proxies would spend more on answering than the change costs.
+/// Interval at which each proxy is polled for a change, and so the largest measurement error. With faster polling, 100
+/// proxies would spend more CPU on responses than on the change.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Between changes, so that each meets servers and proxies at rest.
+/// Pause between changes, so that servers and proxies are idle for each one.
 const CHANGE_PAUSE: Duration = Duration::from_millis(50);
-/// Between changes of an endpoint: each is told by itself.
+/// Pause between endpoint changes, long enough that they are pushed separately.
 const ENDPOINT_PAUSE: Duration = Duration::from_millis(25);
-/// Requests to each service before memory is read.
+/// Number of requests to each Service before memory is read.
 const CALLS: usize = 200;
 
-/// One proxy's memory.
+/// Memory usage of one proxy.
 pub struct Memory {
     pub resident_bytes: u64,
     pub proportional_bytes: u64,
 }
 
 impl Memory {
-    /// After calls to every service that the workload calls.
+    /// Calls every Service that the workload uses, then reads the proxy's memory usage.
     pub async fn of(member: &mut Member) -> anyhow::Result<Memory> {
         for caller in &mut member.callers {
             for _ in 0..CALLS {
@@ -49,15 +49,16 @@ impl Memory {
     }
 }
 
-/// From just before the write until a request through the proxy met what was written.
+/// Route propagation latencies, from just before the write until a request through the proxy sees the change.
 pub struct RouteChanges {
-    /// Of every proxy and change, sorted.
+    /// Sorted latencies for every proxy and change.
     pub each: Vec<Duration>,
-    /// Until the last proxy had it, of every change, sorted.
+    /// Sorted latencies of the slowest proxy for each change.
     pub last: Vec<Duration>,
-    /// Until the write was acknowledged, sorted.
+    /// Sorted times until the write was acknowledged.
     pub write: Vec<Duration>,
-    /// Time on cores for each change: of all servers, of all proxies (asking them included), and of the asking.
+    /// CPU time per change of all servers. The next fields cover all proxies (including poll responses) and the polling
+    /// client.
     pub servers_cpu: Duration,
     pub proxies_cpu: Duration,
     pub polling_cpu: Duration,
@@ -83,13 +84,13 @@ impl fmt::Display for RouteChanges {
     }
 }
 
-/// Of sorted values, the least that `share` per cent are not above.
+/// Returns the nearest-rank percentile of sorted values. `percent` ranges from 0 to 100.
 pub fn percentile(sorted: &[Duration], percent: usize) -> Duration {
     let rank = (sorted.len() * percent).div_ceil(100).max(1);
     sorted.get(rank - 1).copied().unwrap_or_default()
 }
 
-/// Changes the route and asks every proxy until it is led by it.
+/// Changes the route `count` times, each time polling every proxy until it applies the change.
 pub async fn route_changes(
     plane: &ControlPlane,
     objects: &mut Objects,
@@ -105,7 +106,7 @@ pub async fn route_changes(
         polling_cpu: Duration::ZERO,
     };
     let mut spent = CpuTimes::default();
-    // One change beforehand that is not counted: it ends what went before.
+    // The first change is an uncounted warm-up that flushes earlier work.
     for number in 0..=count {
         if number == 1 {
             spent = CpuTimes::of(plane, members)?;
@@ -114,7 +115,7 @@ pub async fn route_changes(
         let begin = Instant::now();
         objects.change_route(generation).await?;
         let written = begin.elapsed();
-        // A proxy that is faster than the answer to the write counts as being as fast.
+        // Polling starts after the write returns, so no latency is reported as lower than the write's.
         let mut polls = JoinSet::new();
         let callers: Vec<Caller> = members
             .iter_mut()
@@ -149,7 +150,7 @@ pub async fn route_changes(
     Ok(results)
 }
 
-/// Time on cores so far.
+/// Cumulative CPU times.
 #[derive(Default)]
 struct CpuTimes {
     servers: Duration,
@@ -201,14 +202,14 @@ async fn poll_until_applied(
     }
 }
 
-/// What one endpoint's change costs all servers together, less what they use at rest.
+/// Total server CPU time for one endpoint change, excluding idle usage.
 pub struct EndpointCost {
     pub services: usize,
-    /// Where the workloads of all proxies call the service.
+    /// Cost for a Service that every proxy's workload calls.
     pub called_us: f64,
-    /// Where only the one proxy that is told everything is told.
+    /// Cost for a Service that only the one unscoped proxy receives.
     pub uncalled_us: f64,
-    /// At rest, share of a core.
+    /// Idle CPU usage, as a fraction of a core.
     pub idle: f64,
 }
 
@@ -249,7 +250,7 @@ impl EndpointCost {
                 ticks.tick().await;
                 objects.change_endpoint(slice).await?;
             }
-            // The last one is told, too.
+            // Wait for the last change to be pushed.
             tokio::time::sleep(ENDPOINT_PAUSE * 8).await;
             #[allow(clippy::cast_precision_loss)]
             let spent = (plane.cpu_nanos()? - spent) as f64;

@@ -1,4 +1,5 @@
-//! The cluster's objects: services with ten endpoints each, who may see which, and the route that changes.
+//! Objects for the mesh benchmark: Services with ten endpoints each, the Sidecar resource that scopes them, and the
+//! route that changes.
 
 use std::time::Instant;
 
@@ -10,36 +11,36 @@ use trireme_model::kinds;
 
 use super::TIMEOUT;
 
-/// Of the services, and of the workloads that call five of them.
+/// Namespace of the Services and of the workloads that call five of them.
 pub const NAMESPACE: &str = "shop";
-/// Of workloads that are told everything.
+/// Namespace of workloads without a Sidecar resource, which receive the full configuration.
 pub const WIDE_NAMESPACE: &str = "wide";
-/// Services that a workload calls.
+/// Number of Services that a workload calls.
 pub const CALLED: usize = 5;
 const ENDPOINTS: usize = 10;
-/// The upstream's port, on every address.
+/// Port of the upstream, on all addresses.
 pub const UPSTREAM_PORT: u16 = 8080;
-/// Where the route that changes says its number.
+/// Response header that carries the generation of the changing route.
 pub const GENERATION: &str = "x-generation";
-/// Objects that are made at a time.
+/// Number of concurrent create requests.
 const CREATE_CONCURRENCY: usize = 32;
 const ISTIO: &str = "networking.istio.io/v1";
 
 pub struct Objects {
     client: Client,
     count: usize,
-    /// The addresses of the services that are called.
+    /// Cluster IPs of the Services that the workloads call.
     called: Vec<String>,
     generation: u64,
     endpoint: u32,
 }
 
-/// A service's slice of endpoints.
+/// Selects the EndpointSlice to change.
 #[derive(Clone, Copy)]
 pub enum Slice {
-    /// That the workloads call.
+    /// The slice of a Service that the workloads call.
     Called,
-    /// That none calls.
+    /// The slice of a Service that no workload calls.
     Uncalled,
 }
 
@@ -60,7 +61,8 @@ fn service(number: usize) -> Value {
     })
 }
 
-/// Of service `number`, in 10.96.0.0/11; the last octet of the first endpoint changes.
+/// Returns an endpoint address of Service `number`, in 10.96.0.0/11. Endpoint changes alter the last octet of the first
+/// endpoint.
 fn address(number: usize, host: usize) -> String {
     format!("10.{}.{}.{host}", 96 + number / 250, number % 250)
 }
@@ -96,8 +98,8 @@ fn sidecar() -> Value {
     })
 }
 
-/// Answers requests for the first service with the number of the change. No upstream is asked: what a hundred proxies
-/// spend on being asked is time that the change does not get.
+/// Returns a VirtualService for the first Service that responds directly with the generation. It avoids the upstream,
+/// because CPU spent on polling 100 proxies would delay the change.
 fn virtual_service(generation: u64) -> Value {
     json!({
         "apiVersion": ISTIO, "kind": "VirtualService",
@@ -112,7 +114,7 @@ fn virtual_service(generation: u64) -> Value {
     })
 }
 
-/// Worth another try: this machine's cores are busy with a hundred proxies, and a server may be slow to answer.
+/// Returns true if the request should be retried. With 100 proxies on the same cores, a server may respond slowly.
 fn is_retryable(error: &Error) -> bool {
     let late = error.status().is_some_and(|status| status.code == 504);
     error.is_transient() || late || matches!(error, Error::Lost { .. })
@@ -133,7 +135,7 @@ impl Objects {
         self.count
     }
 
-    /// The addresses of the services that are called; the first one's route changes.
+    /// Returns the cluster IPs of the Services that the workloads call. The first one has the changing route.
     pub fn called(&self) -> &[String] {
         &self.called
     }
@@ -151,7 +153,7 @@ impl Objects {
         Ok(())
     }
 
-    /// Makes services until there are `count`.
+    /// Creates Services until there are `count`.
     pub async fn grow(&mut self, count: usize) -> anyhow::Result<()> {
         let (services, slices) = (kinds::SERVICE, kinds::ENDPOINT_SLICE);
         let mut creating = JoinSet::new();
@@ -186,7 +188,7 @@ impl Objects {
         Ok(())
     }
 
-    /// Has workloads told of the services that they call, and no others.
+    /// Creates the Sidecar resource, which limits the workloads' configuration to the Services that they call.
     pub async fn create_sidecar(&self) -> anyhow::Result<()> {
         let kind = kinds::SIDECAR;
         let deadline = Instant::now() + TIMEOUT;
@@ -199,7 +201,7 @@ impl Objects {
         }
     }
 
-    /// Has workloads told of everything.
+    /// Deletes the Sidecar resource, so that the workloads receive the full configuration.
     pub async fn remove_sidecar(&self) -> anyhow::Result<()> {
         let kind = kinds::SIDECAR;
         let options = DeleteOptions::default();
@@ -214,13 +216,13 @@ impl Objects {
         }
     }
 
-    /// The number of the next change of the route.
+    /// Returns the generation for the next route change.
     pub fn next_generation(&mut self) -> u64 {
         self.generation += 1;
         self.generation
     }
 
-    /// Changes the route. Where the answer is lost it is written again: the same change, which counts once.
+    /// Changes the route. The patch is idempotent, so it is retried if the response is lost.
     pub async fn change_route(&self, generation: u64) -> anyhow::Result<()> {
         let patch = json!({"spec": virtual_service(generation)["spec"]});
         let kind = kinds::VIRTUAL_SERVICE;
@@ -238,11 +240,11 @@ impl Objects {
         }
     }
 
-    /// Moves one endpoint of a slice to another address.
+    /// Changes the address of one endpoint in a slice.
     pub async fn change_endpoint(&mut self, of: Slice) -> anyhow::Result<()> {
         self.endpoint += 1;
         let number = of.service();
-        // Addresses that no other endpoint has, each time another.
+        // Use a different address each time, and one that no other endpoint has.
         let host = 20 + usize::try_from(self.endpoint % 200)?;
         let patch = json!([{
             "op": "replace", "path": "/endpoints/0/addresses/0", "value": address(number, host),

@@ -1,4 +1,4 @@
-//! Proxies as sidecars: each a process in a pod's network namespace, with a pod's interception.
+//! Sidecar proxies for the mesh benchmark. Each is a process in a pod network namespace with traffic interception.
 
 use std::fs::{self, File};
 use std::net::Ipv4Addr;
@@ -23,23 +23,23 @@ const SERVICE_ACCOUNT: &str = "default";
 const TOKEN_AUDIENCE: &str = "istio-ca";
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Makes pods.
+/// Factory for simulated pods.
 pub struct Pods {
     directory: PathBuf,
     program: PathBuf,
     network: PodNetwork,
-    /// host:port of the servers.
+    /// `host:port` of each server.
     servers: Vec<String>,
-    /// The addresses of the services to call.
+    /// Cluster IPs of the Services to call.
     called: Vec<String>,
     count: u16,
 }
 
-/// A workload's proxy, and connections through it.
+/// A workload's proxy and the connections through it.
 pub struct Member {
     pub process: Process,
     pub name: String,
-    /// To each service that is called, as the workload's own.
+    /// One client per called Service, connecting from the workload's network namespace.
     pub callers: Vec<Caller>,
     network: PodNetwork,
 }
@@ -61,7 +61,7 @@ impl Pods {
     ) -> anyhow::Result<Pods> {
         let directory = directory.join("pods");
         fs::create_dir(&directory)?;
-        // The proxies' user, as in a pod, must get at its program and files.
+        // The proxy runs as an unprivileged user, as in a pod, and needs access to its binary and files.
         let parent = directory.parent().context("directory has no parent")?;
         fs::set_permissions(parent, fs::Permissions::from_mode(0o755))?;
         let own = directory.join("trireme-proxy");
@@ -94,7 +94,7 @@ impl Pods {
         let name = format!("caller-{}", self.count);
         let path = self.network.setup(&name, address)?;
         Interception::default().apply(&path)?;
-        // Each asks another server first, as their service's address does.
+        // Rotate the server list to spread the proxies across servers, as the Service address would.
         let mut servers = self.servers.clone();
         servers.rotate_left(usize::from(self.count) % self.servers.len());
         let mut command = Command::new(&self.program);
@@ -112,7 +112,7 @@ impl Pods {
             .stderr(File::create(self.directory.join(format!("{name}.log")))?)
             .uid(PROXY_USER)
             .gid(PROXY_USER);
-        // Started by a thread that is inside, for the user it then is may not enter.
+        // Spawn from a thread inside the namespace, because the proxy's user is not allowed to enter it.
         let process = run_in(&path, || Process::start(command, &name))??;
         let callers = self.called.iter();
         let callers = callers.map(|service| Caller::new(path.clone(), service));
@@ -126,7 +126,7 @@ impl Pods {
 }
 
 impl Member {
-    /// Waits until the proxy answers for every service.
+    /// Waits until the proxy serves every Service.
     pub async fn ready(&mut self) -> anyhow::Result<()> {
         let deadline = Instant::now() + TIMEOUT;
         for caller in &mut self.callers {
@@ -150,7 +150,7 @@ impl Member {
     }
 }
 
-/// A token of a service account, as a kubelet would ask for one.
+/// Requests a service account token, as the kubelet would.
 pub async fn token(plane: &ControlPlane, namespace: &str, account: &str) -> anyhow::Result<String> {
     let request = json!({
         "apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest",
@@ -178,7 +178,7 @@ pub async fn token(plane: &ControlPlane, namespace: &str, account: &str) -> anyh
                     .context("TokenRequest response has no token")?
                     .to_owned());
             }
-            // A controller makes it with the namespace.
+            // A controller creates the ServiceAccount shortly after the namespace.
             Err(error) if error.is_not_found() && Instant::now() < deadline => {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }

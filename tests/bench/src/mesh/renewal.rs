@@ -1,9 +1,9 @@
-//! What it costs the servers that every workload gets a new certificate.
+//! Measures the server CPU cost of renewing every workload's certificate.
 //!
-//! Each workload has a service account and a token of its own, and the proxy's own client of configuration, which runs in
-//! this process and serves no traffic. Nobody tells it to renew: at half of its certificate's life it makes a key and asks
-//! on its stream, as in a pod. All that the servers use until the last one has done so is counted, also what they would
-//! have used at rest.
+//! Each workload has its own service account, token and instance of the proxy's xDS client, which runs in this process
+//! and serves no traffic. Renewal is not forced: as in a pod, the client generates a key and requests a certificate on
+//! its stream at half of the certificate's lifetime. All server CPU time until the last renewal is counted, including
+//! idle usage.
 
 use std::net::Ipv4Addr;
 use std::path::Path;
@@ -28,25 +28,25 @@ use super::{TIMEOUT, objects, pods};
 use crate::control_plane::ControlPlane;
 use crate::process;
 
-/// What is to hold for the servers together, for so many workloads.
+/// Limit on the total server CPU time for `REFERENCE_WORKLOADS` renewals.
 pub const LIMIT: Duration = Duration::from_secs(10);
 const REFERENCE_WORKLOADS: u32 = 1000;
-/// Of a certificate. In half of it a thousand can connect, one after the other.
+/// Certificate lifetime. Half of it is enough for 1,000 workloads to connect in sequence.
 const CERTIFICATE_TTL: Duration = Duration::from_secs(40);
-/// Workloads that are told of everything: each holds all services, in this process. With fewer, what servers use at rest would
-/// blur what each costs.
+/// Number of unscoped workloads. Each holds all Services in this process. With fewer, idle server usage would distort
+/// the per-workload cost.
 const WIDE_WORKLOADS: u16 = 250;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub struct Report {
     pub services: usize,
-    /// With a Sidecar that names five services.
+    /// Results with a Sidecar resource that lists five Services.
     pub narrow: Renewals,
-    /// Without.
+    /// Results without a Sidecar resource.
     pub wide: Renewals,
 }
 
-/// Time on cores, as for [`REFERENCE_WORKLOADS`] workloads.
+/// CPU times, scaled to [`REFERENCE_WORKLOADS`] workloads.
 pub struct Renewals {
     pub workloads: u16,
     pub servers: Duration,
@@ -70,7 +70,7 @@ pub async fn measure(
     services: usize,
     workloads: u16,
 ) -> anyhow::Result<Report> {
-    // A connection for each workload.
+    // Each workload needs a connection, so raise the open file limit.
     let (_, hard_limit) = getrlimit(Resource::RLIMIT_NOFILE)?;
     setrlimit(Resource::RLIMIT_NOFILE, hard_limit, hard_limit)?;
     let ttl = format!("{}s", CERTIFICATE_TTL.as_secs());
@@ -80,7 +80,7 @@ pub async fn measure(
     client
         .patch(kind, "istio-system", "istio", "", PatchType::Merge, &patch)
         .await?;
-    // Clients end with their set.
+    // Dropping the `LocalSet` stops the clients.
     let of = async |namespace, count| {
         LocalSet::new()
             .run_until(renewals(plane, directory, namespace, count))
@@ -104,7 +104,7 @@ async fn renewals(
         all.push(Workload::create(plane, directory, namespace, number).await?);
     }
     let idle_nanos = plane.settle().await?;
-    // Evenly over the time after which each comes again, as pods have begun at all times.
+    // Spread the starts evenly over one renewal period, like pods that started at different times.
     let mut ticks = tokio::time::interval(CERTIFICATE_TTL / 2 / u32::from(count));
     for workload in &all {
         ticks.tick().await;
@@ -118,7 +118,7 @@ async fn renewals(
     until_new_keys(&all, all.iter().map(Workload::key).collect()).await?;
     let counted = |time: Duration| time * REFERENCE_WORKLOADS / u32::from(count);
     let spent = Duration::from_nanos(plane.cpu_nanos()? - before.0);
-    // More workloads would not add to this.
+    // Idle usage does not scale with the number of workloads.
     let rest = begin.elapsed().mul_f64(idle_nanos / 1e9).min(spent);
     let found = Renewals {
         workloads: count,
@@ -140,7 +140,7 @@ async fn renewals(
     Ok(found)
 }
 
-/// Waits until each has a certificate for another key than it had.
+/// Waits until every workload has a certificate for a key other than its previous one.
 async fn until_new_keys(all: &[Workload], previous: Vec<Option<Arc<[u8]>>>) -> anyhow::Result<()> {
     let deadline = Instant::now() + CERTIFICATE_TTL + TIMEOUT;
     let mut waiting: Vec<_> = all.iter().zip(previous).collect();
@@ -214,7 +214,7 @@ impl Workload {
         })
     }
 
-    /// That its certificate is for.
+    /// Returns the private key of the workload's current certificate.
     fn key(&self) -> Option<Arc<[u8]>> {
         Some(
             self.shared

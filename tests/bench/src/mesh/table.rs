@@ -1,4 +1,4 @@
-//! What is printed.
+//! Table and JSON output of the mesh benchmark.
 
 use std::time::Duration;
 
@@ -8,25 +8,25 @@ use super::measure::{EndpointCost, Memory, RouteChanges, percentile};
 use super::renewal::{self, Renewals};
 
 const MIB: f64 = 1024.0 * 1024.0;
-/// What is to hold: memory of a proxy whose workload calls five services.
+/// Memory limit for a proxy whose workload calls five Services.
 const MEMORY_LIMIT_BYTES: u64 = 12_000_000;
-/// And the 99th percentile until a route's change is in force.
+/// Limit for the p99 of route propagation latency.
 const CHANGE_LIMIT: Duration = Duration::from_millis(100);
 
 pub struct Report {
     pub services: usize,
     pub proxies: usize,
     pub servers: usize,
-    /// Of a proxy that is told of five services, and of one that is told of all.
+    /// Memory of a proxy scoped to five Services, and of an unscoped proxy.
     pub memory: Vec<Memory>,
-    /// The most of any proxy after all changes.
+    /// Largest RSS of any proxy after all changes.
     pub memory_after_bytes: u64,
-    /// With a Sidecar that names five services.
+    /// Results with a Sidecar resource that lists five Services.
     pub narrow: RouteChanges,
-    /// Without.
+    /// Results without a Sidecar resource.
     pub wide: RouteChanges,
     pub costs: Vec<EndpointCost>,
-    /// Requests that reached the upstream.
+    /// Number of requests that reached the upstream.
     pub served: u64,
 }
 

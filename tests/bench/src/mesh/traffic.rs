@@ -1,4 +1,4 @@
-//! Requests through the proxies, and what answers them.
+//! HTTP client and upstream for requests through the proxies.
 
 use std::convert::Infallible;
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
@@ -16,7 +16,7 @@ use trireme_network::run_in;
 
 use super::objects::{GENERATION, UPSTREAM_PORT};
 
-/// Answers every request to any of this machine's addresses, on a thread of its own.
+/// HTTP server that responds on all local addresses. Runs on its own thread.
 pub struct Upstream {
     served: Arc<AtomicU64>,
 }
@@ -36,7 +36,7 @@ impl Upstream {
         Ok(Upstream { served })
     }
 
-    /// Requests so far.
+    /// Returns the number of requests served.
     pub fn served(&self) -> u64 {
         self.served.load(Ordering::Relaxed)
     }
@@ -62,7 +62,7 @@ async fn accept(listener: std::net::TcpListener, served: Arc<AtomicU64>) {
     }
 }
 
-/// One of a workload's connections: it goes where a service is, and is intercepted on its way.
+/// A workload's connection to a Service address, which its sidecar intercepts.
 pub struct Caller {
     namespace: PathBuf,
     service: String,
@@ -71,7 +71,7 @@ pub struct Caller {
 
 pub struct CallResult {
     pub status: u16,
-    /// The number of the route's change that led it, where it has one.
+    /// Generation of the route that handled the request, if reported.
     pub generation: Option<u64>,
 }
 
@@ -84,7 +84,7 @@ impl Caller {
         }
     }
 
-    /// One request, on the connection of the last one where that is still open.
+    /// Sends one request, reusing the previous connection if it is still open.
     pub async fn call(&mut self) -> anyhow::Result<CallResult> {
         let mut sender = match self.sender.take() {
             Some(sender) if sender.is_ready() => sender,
@@ -102,7 +102,7 @@ impl Caller {
                 .and_then(|value| value.to_str().ok()?.parse().ok()),
         };
         response.into_body().collect().await?;
-        // Its task returns the connection a moment after the last byte.
+        // The connection becomes ready again shortly after the last byte of the response.
         sender.ready().await.ok();
         self.sender = Some(sender);
         Ok(result)

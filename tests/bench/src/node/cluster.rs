@@ -1,4 +1,4 @@
-//! A cluster of `trireme up`, as long as it is measured.
+//! A `trireme up` cluster that lives for the duration of the benchmark.
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -12,29 +12,29 @@ use trireme_client::Client;
 use crate::control_plane;
 use crate::mesh::sibling_binary;
 
-/// Of every server, in its own network namespace.
+/// API port of every server. Each server has its own network namespace.
 const API_PORT: u16 = 6443;
 
 pub struct Cluster {
     pub client: Client,
-    /// The only one.
+    /// The cluster's only node.
     pub node: Node,
     _up: ClusterGuard,
 }
 
 pub struct Node {
-    /// This machine reaches it there.
+    /// Address at which the host reaches the node.
     pub address: Ipv4Addr,
     pub data: PathBuf,
-    /// The agent's process.
+    /// PID of the node agent.
     pub agent: u32,
 }
 
-/// Taken away when it is dropped.
+/// Guard that runs `trireme down` when dropped.
 struct ClusterGuard {
     program: PathBuf,
     data: PathBuf,
-    /// Removed last.
+    /// Declared last, so that it is removed last.
     _directory: TempDir,
 }
 

@@ -1,7 +1,8 @@
-//! What it takes to start a container: our runtime, and Debian's crun and runc, in turns, with the same configuration.
+//! Container startup benchmark. Alternates between Trireme's runtime and Debian's crun and runc, with the same
+//! configuration.
 //!
-//! Ours also starts the shim that keeps the container, opens its log and mounts its layers; the others leave that to who calls
-//! them, and get their root ready.
+//! Trireme's time includes starting the shim, opening the log and mounting the layers. The others leave that to their
+//! caller and get a prepared root file system.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -19,18 +20,18 @@ use crate::mesh::{percentile, sibling_binary};
 use crate::metrics::Metric;
 
 const PEERS: [&str; 2] = ["crun", "runc"];
-/// Statically linked, so that it is all that a root needs.
+/// Statically linked, so the root file system needs nothing else.
 const BUSYBOX: &str = "/bin/busybox";
 
-/// Where all of them run.
+/// Runtime, cgroup and directory shared by all runs.
 struct Fixture {
     runtime: Runtime,
     cgroup: Cgroup,
-    /// Removed last.
+    /// Declared last, so that it is removed last.
     directory: TempDir,
 }
 
-/// Whatever still runs there, as when this program is interrupted.
+/// Kills any remaining containers, for example after an interrupt.
 impl Drop for Fixture {
     fn drop(&mut self) {
         self.cgroup.kill();
@@ -42,13 +43,13 @@ impl Drop for Fixture {
 
 pub async fn measure(rounds: u32) -> anyhow::Result<Vec<Metric>> {
     let fixture = Fixture::open().await?;
-    // One beforehand that is not counted: it reads the programs from the disk.
+    // An uncounted warm-up run loads the binaries from disk.
     let (_, config) = fixture.start("ours-0").await?;
     let mut peers: Vec<(&str, Vec<Duration>)> = Vec::new();
     for peer in PEERS {
         match fixture.start_by(peer, 0, config.clone()) {
             Ok(_) => peers.push((peer, Vec::new())),
-            // Crun takes no machine with both versions of control groups.
+            // crun does not support hosts with a hybrid cgroup v1 and v2 hierarchy.
             Err(error) => eprintln!("bench: skipping {peer}, which fails on this host: {error}"),
         }
     }
@@ -108,7 +109,7 @@ impl Fixture {
         self.directory.path().join(name)
     }
 
-    /// Starts a container and removes it; how long the first took, and its configuration.
+    /// Starts and deletes a container. Returns the startup time and the OCI configuration.
     async fn start(&self, id: &str) -> anyhow::Result<(Duration, Value)> {
         let spec: ContainerSpec = serde_json::from_value(json!({
             "id": id,
@@ -128,13 +129,13 @@ impl Fixture {
         Ok((time, config))
     }
 
-    /// The same by another runtime.
+    /// Starts and deletes a container with another runtime. Returns the startup time.
     fn start_by(&self, peer: &str, round: u32, mut config: Value) -> anyhow::Result<Duration> {
         let (bundle, id) = (self.path(peer), format!("{peer}-{round}"));
         config["ociVersion"] = "1.0.2".into();
         config["root"]["path"] = "rootfs".into();
         drop_nulls(&mut config);
-        // Its control group is named by the mounts that show it, too.
+        // The cgroup path also appears in the mounts, so replace it everywhere.
         let ours = config["linux"]["cgroupsPath"].as_str();
         let (ours, its) = (
             ours.context("OCI configuration has no cgroupsPath")?,
@@ -160,7 +161,7 @@ impl Fixture {
     }
 
     fn call(&self, peer: &str, args: &[&OsStr]) -> anyhow::Result<()> {
-        // A file: the container keeps it open.
+        // Use a file instead of a pipe, because the container keeps stderr open.
         let stderr = self.path("errors");
         let mut command = Command::new(peer);
         command
@@ -177,7 +178,7 @@ impl Fixture {
     }
 }
 
-/// What is not set is left out: not everybody reads `null` so.
+/// Removes null fields, because not every runtime treats `null` as unset.
 fn drop_nulls(value: &mut Value) {
     match value {
         Value::Object(map) => {

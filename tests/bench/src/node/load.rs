@@ -1,4 +1,4 @@
-//! Requests at a steady rate, whether or not earlier ones were answered, each on a connection of its own.
+//! Open-loop load generator: sends requests at a constant rate, each on a new connection.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -9,11 +9,11 @@ use tokio::net::TcpStream;
 use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 
-/// A request without an answer by then has failed.
+/// A request without a response within this time counts as failed.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const REQUEST: &[u8] = b"GET / HTTP/1.1\r\nhost: bench\r\nconnection: close\r\n\r\n";
 
-/// What became of the requests.
+/// Latencies of successful requests and errors of failed ones.
 #[derive(Default)]
 pub struct LoadResults {
     pub latencies: Vec<Duration>,
@@ -30,7 +30,7 @@ impl LoadResults {
     }
 }
 
-/// Sends `rate` requests a second until `end`; returns when the last has its answer.
+/// Sends `rate` requests per second until `end` is cancelled, then waits for outstanding responses.
 pub async fn run(to: SocketAddr, rate: u32, end: CancellationToken) -> LoadResults {
     let mut ticks = tokio::time::interval(Duration::from_secs(1) / rate);
     let mut served = LoadResults::default();
@@ -51,7 +51,7 @@ pub async fn run(to: SocketAddr, rate: u32, end: CancellationToken) -> LoadResul
     served
 }
 
-/// How long the answer took.
+/// Sends one request and returns its latency.
 pub async fn request(to: SocketAddr) -> anyhow::Result<Duration> {
     let begin = Instant::now();
     let exchange = async {

@@ -1,7 +1,7 @@
-//! What the agent and the shims hold while many pods run.
+//! Memory usage of the node agent and shims while many pods run.
 //!
-//! The limits are for what a process adds to its machine (PSS). Resident memory, for which pages that several share, such as
-//! the shims' program, count in each of them, stands beside it.
+//! The limits concern what a process adds to the host (PSS). RSS is reported too; it counts shared pages, such as the
+//! shim binary, in every process.
 
 use std::path::Path;
 use std::time::Duration;
@@ -15,12 +15,12 @@ use crate::process;
 
 const AGENT_LIMIT_MB: f64 = 30.0;
 const SHIM_LIMIT_MB: f64 = 7.0;
-/// What shims call themselves.
+/// Process name of a shim.
 const SHIM: &str = "trireme-shim";
-/// An agent is at rest when it uses less than this share of a core in a window of this length.
+/// The agent is idle once it uses less than this fraction of a core over `WINDOW`.
 const IDLE_THRESHOLD: f64 = 0.05;
 const WINDOW: Duration = Duration::from_secs(1);
-/// An agent gives back what only the start of pods has used; that is over by then.
+/// Time by which the agent has released the memory that it used only to start pods.
 const MEMORY_RELEASE_DELAY: Duration = Duration::from_secs(60);
 
 pub async fn measure(node: &Node, pods: u32) -> anyhow::Result<Vec<Metric>> {
@@ -54,7 +54,7 @@ pub async fn measure(node: &Node, pods: u32) -> anyhow::Result<Vec<Metric>> {
     ])
 }
 
-/// Waits until what the pods' start has set off is over.
+/// Waits until the agent is idle after starting pods.
 async fn wait_until_idle(agent: u32) -> anyhow::Result<()> {
     loop {
         let before = process::cpu_nanos(agent)?;
@@ -66,7 +66,7 @@ async fn wait_until_idle(agent: u32) -> anyhow::Result<()> {
     }
 }
 
-/// Processes that hold the node's containers.
+/// Returns the PIDs of the node's shims.
 fn shims(data: &Path) -> anyhow::Result<Vec<u32>> {
     let data = data.display().to_string();
     let mut found = Vec::new();
@@ -75,7 +75,7 @@ fn shims(data: &Path) -> anyhow::Result<Vec<u32>> {
         let id = path
             .file_name()
             .and_then(|name| name.to_str()?.parse().ok());
-        // One that has ended meanwhile is none.
+        // A process that has exited in the meantime reads as empty and is skipped.
         let read = |file: &str| std::fs::read(path.join(file)).unwrap_or_default();
         if let Some(id) = id
             && read("comm").trim_ascii() == SHIM.as_bytes()

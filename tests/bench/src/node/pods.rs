@@ -1,4 +1,4 @@
-//! Pods, from just before they are created until a watch shows that they run.
+//! Pod startup latency, from just before the create request until a watch reports the pod as running.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -15,16 +15,16 @@ use crate::mesh::percentile;
 use crate::metrics::Metric;
 
 pub const NAMESPACE: &str = "default";
-/// On every node.
+/// Image that is preloaded on every node.
 pub const IMAGE: &str = "trireme.local/hello:latest";
-/// Between pods that start one at a time, so that each meets servers and node at rest.
+/// Pause between sequential pod starts, so that the servers and node are idle for each one.
 const PAUSE: Duration = Duration::from_millis(50);
-/// What is asked of one pod at a time, and of a hundred at once.
+/// Limit for the median of sequential starts. The next two limit their p99, and 100 concurrent starts.
 const MEDIAN_LIMIT_MS: f64 = 60.0;
 const SLOW_LIMIT_MS: f64 = 300.0;
 const AT_ONCE_LIMIT_MS: f64 = 10_000.0;
 
-/// All pods of the namespace.
+/// Watches all pods in the namespace.
 pub struct Pods {
     client: Client,
     changes: mpsc::Receiver<Change>,
@@ -73,7 +73,7 @@ impl Pods {
         change.context("the pod watch closed")
     }
 
-    /// When a pod was written, when it had a node, and when it ran.
+    /// Starts a pod. Returns the times until it was created, scheduled and running.
     async fn start(&mut self, name: &str) -> anyhow::Result<[Duration; 3]> {
         let (client, pod) = (self.client.clone(), pod(name));
         let begin = Instant::now();
@@ -103,10 +103,10 @@ impl Pods {
         Ok([written, bound, running])
     }
 
-    /// Starts pods, each when the last one is gone.
+    /// Starts pods sequentially, each after the previous one is deleted.
     pub async fn one_by_one(&mut self, count: u32) -> anyhow::Result<Vec<Metric>> {
         let mut times: [Vec<Duration>; 3] = Default::default();
-        // One beforehand that is not counted: it makes what later ones share.
+        // The first pod is an uncounted warm-up that creates shared state.
         for number in 0..=count {
             let name = format!("one-{number}");
             let steps = with_timeout("the pod to be running", self.start(&name)).await?;
@@ -139,7 +139,7 @@ impl Pods {
         Ok(metrics)
     }
 
-    /// Creates all pods as fast as the servers take them; they run on.
+    /// Creates all pods concurrently and leaves them running.
     pub async fn at_once(&mut self, count: u32) -> anyhow::Result<Metric> {
         let names: BTreeSet<String> = (0..count).map(|number| format!("many-{number}")).collect();
         let begin = Instant::now();
@@ -173,7 +173,7 @@ impl Pods {
         Ok(Metric::time(what, took).at_most(AT_ONCE_LIMIT_MS))
     }
 
-    /// Deletes the pods that run; returns when they are gone.
+    /// Deletes the running pods and waits until they are removed.
     pub async fn remove_all(&mut self) -> anyhow::Result<()> {
         let mut leaving = std::mem::take(&mut self.running);
         for name in &leaving {

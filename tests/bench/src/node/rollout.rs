@@ -1,4 +1,4 @@
-//! An update that replaces all pods of a Deployment while its clients go on.
+//! Rolling update of a Deployment under client load.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -17,9 +17,9 @@ use crate::mesh::percentile;
 use crate::metrics::Metric;
 
 const NAME: &str = "updated";
-/// Between looks at a condition that has no watch.
+/// Interval between checks of a condition that cannot be watched.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long the load goes on before the update begins.
+/// Time that the load runs before the update starts.
 const WARMUP: Duration = Duration::from_secs(2);
 
 fn deployment(replicas: u32) -> Value {
@@ -116,7 +116,7 @@ async fn wait_for_response(address: SocketAddr) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Waits until all pods are of the newest template, and available.
+/// Waits until all replicas are updated and available.
 async fn wait_for_rollout(client: &Client, replicas: u32) -> anyhow::Result<()> {
     let options = InformerOptions {
         namespace: Some(NAMESPACE.to_owned()),
@@ -138,7 +138,7 @@ async fn wait_for_rollout(client: &Client, replicas: u32) -> anyhow::Result<()> 
     bail!("the watch on {NAME} closed");
 }
 
-/// Waits until there are no pods but the wanted ones.
+/// Waits until only the desired number of pods exists.
 async fn wait_for_old_pods_deleted(client: &Client, replicas: u32) -> anyhow::Result<()> {
     let options = ListOptions {
         namespace: Some(NAMESPACE.to_owned()),

@@ -1,4 +1,5 @@
-//! One endpoint's change among many services: from just before it is written until new connections are led to it.
+//! Endpoint propagation latency with many Services: from just before the write until new connections reach the new
+//! endpoint.
 
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
@@ -17,20 +18,21 @@ use crate::mesh::percentile;
 use crate::metrics::Metric;
 
 const NAMESPACE: &str = "services";
-/// The service whose endpoint changes; it has one, so that every connection tells whether the change is in force.
+/// The Service whose endpoint changes. It has a single endpoint, so every connection shows whether the change is
+/// applied.
 const CHANGED: &str = "changed";
-/// Of each of the others.
+/// Number of endpoints of every other Service.
 const ENDPOINTS: u32 = 5;
-/// Objects that are made at a time.
+/// Number of concurrent create requests.
 const CREATE_CONCURRENCY: usize = 32;
-/// Between connections that ask. A change is seen at most this late, and a timer's tick.
+/// Interval between probe connections. A change is detected at most this late, plus one timer tick.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
-/// Between changes, so that each meets servers and node at rest.
+/// Pause between changes, so that the servers and node are idle for each one.
 const PAUSE: Duration = Duration::from_millis(50);
-/// What is asked of a change.
+/// Latency limit for a change.
 const LIMIT_MS: f64 = 20.0;
 
-/// No machine has the endpoints of the other services, and nobody calls them.
+/// Returns an unused address for an endpoint of the other Services, which receive no traffic.
 fn unused_address(number: u32) -> Ipv4Addr {
     Ipv4Addr::from(u32::from(Ipv4Addr::new(10, 200, 0, 1)) + number)
 }
@@ -62,7 +64,7 @@ fn ports(port: u16) -> Value {
     json!([{"port": port, "protocol": "TCP"}])
 }
 
-/// Makes a service with its endpoints.
+/// Creates a Service and its EndpointSlice.
 async fn create(
     client: &Client,
     service: &Value,
@@ -77,7 +79,7 @@ async fn create(
     Ok(created)
 }
 
-/// Makes the services that do not change.
+/// Creates the Services that do not change.
 async fn create_background_services(client: &Client, count: u32) -> anyhow::Result<()> {
     let mut creating = JoinSet::new();
     for number in 0..count {
@@ -100,7 +102,7 @@ async fn create_background_services(client: &Client, count: u32) -> anyhow::Resu
     Ok(())
 }
 
-/// Answers every connection with its own port.
+/// Responds to every connection with the listener's port.
 async fn serve_port(listener: TcpListener, port: u16) {
     while let Ok((mut stream, _)) = listener.accept().await {
         if let Err(error) = stream.write_u16(port).await {
@@ -109,15 +111,15 @@ async fn serve_port(listener: TcpListener, port: u16) {
     }
 }
 
-/// The port of the endpoint that a service leads to.
+/// Connects to a Service and returns the port of the endpoint that responded.
 async fn probe(service: SocketAddr) -> std::io::Result<u16> {
     TcpStream::connect(service).await?.read_u16().await
 }
 
-/// This machine's address on the way to the node.
+/// Returns the host's source address for traffic to the node.
 fn source_address(node: Ipv4Addr) -> anyhow::Result<Ipv4Addr> {
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
-    // Nothing is sent; any port will do.
+    // Connecting a UDP socket sends nothing, so the port is arbitrary.
     socket.connect((node, 9))?;
     match socket.local_addr()? {
         SocketAddr::V4(own) => Ok(*own.ip()),
@@ -125,8 +127,8 @@ fn source_address(node: Ipv4Addr) -> anyhow::Result<Ipv4Addr> {
     }
 }
 
-/// Leads the service to this port; answers how long that took to write, and until a connection was led there. One that
-/// is refused meanwhile is an error.
+/// Points the Service at `port`. Returns the write latency and the time until a connection reached that port. A
+/// connection refused in the meantime is an error.
 async fn change(client: &Client, service: SocketAddr, port: u16) -> anyhow::Result<[Duration; 2]> {
     let change = json!({"ports": ports(port)});
     let begin = Instant::now();
@@ -147,7 +149,7 @@ async fn change(client: &Client, service: SocketAddr, port: u16) -> anyhow::Resu
     Ok([written, applied])
 }
 
-/// Makes so many services, and changes one's endpoint so many times.
+/// Creates `services` Services and changes the endpoint of one of them `changes` times.
 pub async fn measure(
     cluster: &Cluster,
     services: u32,
@@ -163,7 +165,7 @@ pub async fn measure(
     )
     .await?;
 
-    // The endpoint is this process, in turns at one port and at the other.
+    // The endpoint is this process, alternating between two ports.
     let own = source_address(cluster.node.address)?;
     let mut servers = JoinSet::new();
     let mut endpoints = Vec::new();

@@ -1,6 +1,7 @@
-//! What passing bytes on costs at the least for a program that a container's default profile lets run: one read and one write for
-//! each message, and no decision, limit or statistic. It spares the kernel as the proxy does: it pauses under load, reads all
-//! before it writes, and has no model of congestion. What a proxy takes beyond this is its own.
+//! Minimal TCP forwarder: the lower bound for a process under the default container seccomp profile. It does one read
+//! and one write per message, with no routing, limits or statistics. Like the proxy, it pauses under load, reads all
+//! sockets before writing, and uses no model-based congestion control. Any cost above this baseline belongs to the
+//! proxy.
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -17,19 +18,19 @@ pub struct Options {
 }
 
 const LISTENER: u64 = u64::MAX;
-/// After a look that found several messages. The kernel adds as much again.
+/// Pause after a poll that returned several messages. The kernel's timer slack doubles it.
 const PAUSE: Duration = Duration::from_micros(50);
-/// More than any message of the benchmark has.
+/// Buffer size, larger than any message in the benchmark.
 const MESSAGE_BYTES: usize = 1024;
 const EVENTS: usize = 256;
 
-/// Serves until it is ended. Its writes wait, which those of the benchmark's small messages never have to.
+/// Forwards traffic until the process is killed. Writes are blocking, but the benchmark's small messages never block.
 pub fn run(options: &Options) -> anyhow::Result<()> {
     let at = |port| SocketAddr::from(([127, 0, 0, 1], port));
     let listener = TcpListener::bind(at(options.port))?;
     let epoll = Epoll::new(EpollCreateFlags::empty())?;
     epoll.add(&listener, EpollEvent::new(EpollFlags::EPOLLIN, LISTENER))?;
-    // A client's connection and its upstream's lie side by side.
+    // Each pair holds a client connection and its upstream connection.
     let mut pairs: Vec<Option<[TcpStream; 2]>> = Vec::new();
     let (mut events, mut buffers) = (
         [EpollEvent::empty(); EVENTS],

@@ -1,4 +1,5 @@
-//! The same task in four languages: ten rules of which the last matches, 1,024 requests at a time at most.
+//! Equivalent configurations for the four proxies: ten routing rules, of which the last matches, and at most 1,024
+//! concurrent requests.
 
 use std::path::Path;
 
@@ -19,7 +20,7 @@ use trireme_xds::pb::google::protobuf::{Any, Duration, UInt32Value};
 
 pub const UPSTREAM_HTTP1: u16 = 21001;
 const UPSTREAM_HTTP2: u16 = 21002;
-/// What the upstream answers.
+/// Response body of the upstream.
 pub const BODY: &str =
     "The quick brown fox jumps over the lazy dog; the trireme rows on when one bank is lost.\n";
 const LIMIT: u32 = 1024;
@@ -30,9 +31,9 @@ pub struct Ports {
     pub http2: u16,
     pub tcp: u16,
     pub admin: u16,
-    /// Behind 100 policies.
+    /// Listener with 100 authorization policies.
     pub policies: u16,
-    /// Of the client's proxy of a pair, and of the server's.
+    /// Listener of the client-side proxy in the mTLS pair. `mutual` is the server-side listener.
     pub pair: u16,
     pub mutual: u16,
 }
@@ -102,7 +103,7 @@ backend tcp\n  mode tcp\n  server one 127.0.0.1:{UPSTREAM_HTTP1} maxconn {LIMIT}
     )
 }
 
-/// Envoy's bootstrap; JSON, which Envoy reads as well as YAML.
+/// Returns the Envoy bootstrap configuration as JSON, which Envoy accepts like YAML.
 pub fn envoy(ports: &Ports) -> String {
     let rules = |cluster: &str| -> Vec<Value> {
         let mut rules: Vec<Value> = (1..RULES)
@@ -311,7 +312,7 @@ pub fn upstream_cluster(name: &str, port: u16, http2: bool) -> cluster::Cluster 
     made
 }
 
-/// The same for the proxy, as `trireme-proxy static` reads it.
+/// Returns the equivalent configuration in the format of `trireme-proxy static`.
 pub fn trireme(ports: &Ports) -> Vec<u8> {
     use http::http_connection_manager::CodecType;
     let bytes = tcp::TcpProxy {

@@ -1,4 +1,4 @@
-//! Load, by wrk and h2load, and what it costs the proxy.
+//! Load generation with wrk and h2load, and the proxy's CPU cost per request.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -17,11 +17,11 @@ pub enum Protocol {
     Http1,
     Http2,
     Tcp,
-    /// HTTP/1.1 past 100 policies.
+    /// HTTP/1.1 with 100 authorization policies.
     Policies,
-    /// HTTP/1.1 through two proxies with mutual TLS between them; the time of both counts.
+    /// HTTP/1.1 through two proxies connected by mTLS. Counts the CPU time of both.
     Pair,
-    /// A whole handshake of mutual TLS for each request; the rate is that of a second of the proxy's own time.
+    /// A full mTLS handshake per request. The rate is per second of proxy CPU time.
     Handshake,
 }
 
@@ -42,7 +42,7 @@ pub struct Options {
     pub connections: usize,
     pub seconds: u64,
     pub cores: String,
-    /// The file of a client's certificate and key.
+    /// Path of the file with the client certificate and key.
     pub credential: std::path::PathBuf,
 }
 
@@ -52,13 +52,13 @@ pub struct Measurement {
     pub requests_per_second: f64,
     pub p50_us: f64,
     pub p99_us: f64,
-    /// The proxy's time on its core for each request.
+    /// Proxy CPU time per request.
     pub cpu_us: f64,
 }
 
-/// Streams at a time on each connection of HTTP/2.
+/// Number of concurrent streams per HTTP/2 connection.
 const STREAMS: usize = 8;
-/// Over HTTP/2 a connection carries several.
+/// Number of HTTP/2 connections. Each carries several streams.
 const HTTP2_CONNECTIONS: usize = 8;
 /// The path that only the last of the ten rules matches.
 pub const PATH: &str = "/last/of/ten";
@@ -75,8 +75,10 @@ fn output(mut command: Command) -> anyhow::Result<String> {
     Ok(String::from_utf8_lossy(&done.stdout).into_owned())
 }
 
+/// Runs one measurement.
+///
 /// # Errors
-/// When the load's program is not there, or does not get answers.
+/// Fails if the load generator is missing or receives no responses.
 pub fn measure(
     protocol: Protocol,
     address: SocketAddr,
@@ -115,7 +117,7 @@ pub fn measure(
     })
 }
 
-/// One after the other, none of them resumed, each with a request that is answered.
+/// Performs full handshakes in sequence, without session resumption and with one request each. Returns their number.
 fn handshakes(address: SocketAddr, options: &Options) -> anyhow::Result<f64> {
     let mut command = pinned(&options.cores, Path::new("openssl"));
     command.args([
@@ -137,7 +139,7 @@ fn handshakes(address: SocketAddr, options: &Options) -> anyhow::Result<f64> {
     count.with_context(|| format!("openssl received no responses: {text}"))
 }
 
-/// `1.23ms` in microseconds.
+/// Parses a duration such as `1.23ms` into microseconds.
 fn microseconds(text: &str) -> Option<f64> {
     let digits = text.trim_end_matches(|letter: char| letter.is_ascii_alphabetic());
     let value: f64 = digits.parse().ok()?;
@@ -192,7 +194,7 @@ fn wrk(address: SocketAddr, options: &Options) -> anyhow::Result<(f64, f64, f64,
     ))
 }
 
-/// Latencies from h2load's log: start, status, microseconds.
+/// Reads sorted latencies from an h2load log, whose columns are start time, status and microseconds.
 fn read_latency_log(file: &Path) -> anyhow::Result<Vec<f64>> {
     let text = std::fs::read_to_string(file)?;
     let mut all: Vec<f64> = text
@@ -245,10 +247,10 @@ fn h2load(address: SocketAddr, options: &Options) -> anyhow::Result<(f64, f64, f
     ))
 }
 
-/// The median latency at a steady rate, microseconds.
+/// Returns the median latency at a constant rate, in microseconds.
 ///
 /// # Errors
-/// When h2load is not there, or gets no answers.
+/// Fails if h2load is missing or receives no responses.
 pub fn latency(
     address: SocketAddr,
     rate: usize,
@@ -276,10 +278,10 @@ pub fn latency(
     Ok(percentile(&all, 0.5))
 }
 
-/// Opens connections, makes one request on each, and holds them.
+/// Opens connections, sends one request on each, and returns them still open.
 ///
 /// # Errors
-/// When a connection fails.
+/// Fails if a connection fails.
 pub async fn hold(address: SocketAddr, count: usize) -> anyhow::Result<Vec<TcpStream>> {
     let mut held = Vec::with_capacity(count);
     for _ in 0..count {

@@ -1,4 +1,4 @@
-//! The systems that are measured, as processes.
+//! Starts the proxies under test as processes.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -31,7 +31,8 @@ impl fmt::Display for System {
 }
 
 impl System {
-    /// nginx speaks HTTP/2 to clients only, and Debian's light one passes no TCP on.
+    /// Returns true if the system supports the protocol. nginx supports HTTP/2 only towards clients, and Debian's light
+    /// build has no TCP proxying.
     pub fn supports(self, protocol: Protocol) -> bool {
         match self {
             System::Trireme | System::Envoy => true,
@@ -44,13 +45,13 @@ impl System {
     }
 }
 
-/// What answers behind the proxies.
+/// The upstream server behind the proxies.
 pub struct Upstream {
     pub http1: SocketAddr,
     _process: Process,
 }
 
-/// Where upstream and systems listen: ports of nobody else on this machine.
+/// Returns the ports of a system. They must be unused on the host.
 fn ports(system: System) -> Ports {
     let base = 21000
         + match system {
@@ -61,7 +62,7 @@ fn ports(system: System) -> Ports {
             System::Bare => 50,
         };
     Ports {
-        // It passes on whatever comes.
+        // The bare forwarder is protocol-agnostic, so HTTP/1.1 uses its TCP port.
         http1: if system == System::Bare {
             base + 2
         } else {
@@ -76,8 +77,10 @@ fn ports(system: System) -> Ports {
     }
 }
 
+/// Starts nginx as the upstream.
+///
 /// # Errors
-/// When nginx is not there, or does not start.
+/// Fails if nginx is missing or does not start.
 pub fn upstream(directory: &Path, cores: &str) -> anyhow::Result<Upstream> {
     let file = directory.join("upstream.conf");
     std::fs::write(&file, configuration::upstream(directory))?;
@@ -99,7 +102,7 @@ pub fn upstream(directory: &Path, cores: &str) -> anyhow::Result<Upstream> {
 pub struct Peer {
     pub system: System,
     pub process: Process,
-    /// A server's proxy and a client's, apart from the one whose memory is measured.
+    /// Server-side and client-side proxies, separate from the process whose memory is measured.
     pair: Vec<Process>,
     ports: Ports,
 }
@@ -177,7 +180,7 @@ impl Peer {
         })
     }
 
-    /// Those that work for a measurement.
+    /// Returns the processes whose CPU time counts for `protocol`.
     pub fn processes(&self, protocol: Protocol) -> &[Process] {
         match protocol {
             Protocol::Http1 | Protocol::Http2 | Protocol::Tcp => {

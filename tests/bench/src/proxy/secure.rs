@@ -1,5 +1,5 @@
-//! Two proxies as a mesh has them, configured by the same messages for ours and for Envoy: TLS 1.3 with certificates of
-//! P-256 on both sides, and on a port of its own 100 policies, of which the last allows the load.
+//! A mesh-style proxy pair, configured with the same xDS messages for Trireme and Envoy. It uses TLS 1.3 with P-256
+//! certificates on both sides. A separate port has 100 authorization policies, of which the last allows the load.
 
 use std::path::Path;
 
@@ -20,13 +20,13 @@ use super::peer::System;
 use super::{load, pinned, wait_for};
 use crate::process::Process;
 
-/// Files: the certificate that everybody shows, with its key, and who has signed it.
+/// File with the certificate and key that all parties present. `CA_FILE` contains the issuer.
 pub const CREDENTIAL: &str = "workload.pem";
 const CA_FILE: &str = "authority.pem";
 const IDENTITY: &str = "spiffe://cluster.local/ns/shop/sa/web";
 const POLICIES: usize = 100;
 
-/// Writes both files.
+/// Generates the CA and the workload certificate and writes both files.
 pub fn write_certificates(directory: &Path) -> anyhow::Result<()> {
     let mut params = rcgen::CertificateParams::default();
     params
@@ -129,7 +129,7 @@ fn policies() -> http::HttpFilter {
     }
 }
 
-/// The server's proxy and the client's, on one core.
+/// Starts the server-side and client-side proxies on one core.
 pub fn start(
     system: System,
     program: &Path,

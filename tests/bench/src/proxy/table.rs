@@ -1,4 +1,4 @@
-//! What is printed: medians, and ratios to Envoy's.
+//! Output of the proxy benchmark: medians and ratios relative to Envoy.
 
 use serde_json::{Value, json};
 
@@ -21,7 +21,7 @@ fn of(measured: &[Measurement], value: fn(&Measurement) -> f64) -> f64 {
     median(measured.iter().map(value).collect())
 }
 
-/// The median of what was measured in one round over what Envoy had in the same.
+/// Returns the median of the per-round ratios to Envoy.
 fn ratio(
     ours: &[Measurement],
     envoys: Option<&[Measurement]>,

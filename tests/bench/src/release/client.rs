@@ -1,4 +1,4 @@
-//! One client of the REST API: a connection over TLS, and one request on it at a time.
+//! REST client with one TLS connection and one request in flight.
 
 use anyhow::{Context as _, bail};
 use bytes::Bytes;
@@ -13,7 +13,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
 pub const JSON: &str = "application/json";
-/// What a ConfigMap holds.
+/// Size of the value in each ConfigMap.
 const VALUE_BYTES: usize = 1024;
 
 pub struct Client {
@@ -31,7 +31,7 @@ impl Client {
             .await?;
         let (requests, connection) =
             hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-        // How it ended is seen by the request that it carried.
+        // Connection errors surface on the request in flight.
         tokio::spawn(connection);
         Ok(Client {
             requests,
@@ -39,7 +39,7 @@ impl Client {
         })
     }
 
-    /// The answer's body; an error when it is a refusal.
+    /// Sends a request and returns the response body. A non-2xx status is an error.
     pub async fn request(
         &mut self,
         method: Method,
@@ -50,7 +50,7 @@ impl Client {
         Ok(response.into_body().collect().await?.to_bytes())
     }
 
-    /// The answer, of which the body is still to come; an error when it is a refusal.
+    /// Sends a request and returns the response with its body unread. A non-2xx status is an error.
     pub async fn send(
         &mut self,
         accept: &str,
@@ -88,7 +88,7 @@ impl Client {
         Ok(())
     }
 
-    /// Puts other content into an object.
+    /// Replaces the content of a ConfigMap.
     pub async fn update(
         &mut self,
         namespace: &str,

@@ -1,4 +1,4 @@
-//! What is asked of three servers, and what it cost them.
+//! Write and read load on three servers, and its CPU cost.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -13,16 +13,16 @@ use tokio_rustls::TlsConnector;
 use super::client::{Client, JSON};
 use crate::control_plane::ControlPlane;
 
-/// Not measured: connections open, batches form.
+/// Unmeasured warm-up time, during which connections open and batching reaches a steady state.
 const WARM_UP: Duration = Duration::from_millis(500);
-/// Objects that each client updates in turn.
+/// Number of objects that each client updates in rotation.
 const OBJECTS_PER_CLIENT: usize = 16;
-/// Who fills the store: as many as make the most of it.
+/// Number of clients that fill the store, chosen for maximum throughput.
 const FILL_CLIENTS: usize = 32;
-/// Lists that are measured together.
+/// Number of list requests per measurement.
 const LISTS: u32 = 3;
 const WRITTEN: &str = "written";
-/// Where the objects are that are listed.
+/// Namespace of the objects that are listed.
 pub const LISTED: &str = "listed";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,21 +35,21 @@ pub enum Write {
 pub struct Cost {
     pub per_second: f64,
     pub p99_ms: f64,
-    /// Of all servers together, for each.
+    /// CPU time of all servers per write.
     pub cpu_us: f64,
 }
 
 pub struct Load {
     pub plane: ControlPlane,
     tls: TlsConnector,
-    /// Measurements so far: part of the names of their objects, so that all are new.
+    /// Number of measurements so far. It is part of object names, which keeps them unique.
     runs: usize,
-    /// Objects made so far.
+    /// Number of objects created so far.
     pub objects: usize,
 }
 
 impl Load {
-    /// Makes the objects that are listed.
+    /// Creates the namespaces and the objects that are listed.
     pub async fn begin(plane: ControlPlane, listed: usize) -> anyhow::Result<Load> {
         let mut tls = plane.tls.clone();
         tls.alpn_protocols = vec![b"http/1.1".to_vec()];
@@ -71,7 +71,7 @@ impl Load {
         Ok(load)
     }
 
-    /// The first on the leader, the next on another server, and so on.
+    /// Connects `count` clients to the servers in round-robin order, starting with the leader.
     pub async fn clients(&self, count: usize) -> anyhow::Result<Vec<Client>> {
         let addresses = &self.plane.addresses;
         let leader = self.plane.leader().await?;
@@ -86,7 +86,7 @@ impl Load {
         Ok(clients)
     }
 
-    /// Writes for `time`, each client one thing after the other.
+    /// Writes for `time`, with one request in flight per client.
     pub async fn write(
         &mut self,
         write: Write,
@@ -134,13 +134,13 @@ impl Load {
         })
     }
 
-    /// How long a list of the listed objects takes, and what it costs the servers.
+    /// Returns the latency and server CPU time of a list request.
     pub async fn list(&self) -> anyhow::Result<(Duration, Duration)> {
         let path = format!("/api/v1/namespaces/{LISTED}/configmaps");
         self.read(JSON, &path, LISTS).await
     }
 
-    /// How long it takes to read something in this form, and what it costs the servers: the mean of so many times.
+    /// Returns the mean latency and server CPU time of `times` reads of `path` in the encoding `accept`.
     pub async fn read(
         &self,
         accept: &str,
@@ -148,7 +148,7 @@ impl Load {
         times: u32,
     ) -> anyhow::Result<(Duration, Duration)> {
         let mut client = self.clients(1).await?.remove(0);
-        // The first one finds nothing warm.
+        // The first read is an uncounted warm-up.
         let (mut begin, mut before) = (Instant::now(), 0);
         for number in 0..=times {
             if number == 1 {
@@ -161,7 +161,7 @@ impl Load {
         Ok((begin.elapsed() / times, cpu / times))
     }
 
-    /// Makes objects until there are `wanted`.
+    /// Creates objects until there are `wanted`.
     pub async fn grow(&mut self, wanted: usize) -> anyhow::Result<()> {
         self.create_objects(WRITTEN, wanted.saturating_sub(self.objects))
             .await
@@ -194,7 +194,8 @@ impl Load {
     }
 }
 
-/// Answers how many there were in all, and how long those took that began within the measurement.
+/// Writes sequentially until `end`. Returns the total number of writes and the latencies of those that began after
+/// `start`.
 async fn write_sequentially(
     mut client: Client,
     write: Write,

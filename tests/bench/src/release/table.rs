@@ -1,10 +1,10 @@
-//! What is printed.
+//! Table and JSON output of the release benchmark.
 
 use std::fmt::Write as _;
 
 use serde_json::{Value, json};
 
-/// What is worse.
+/// The direction in which a metric counts as a regression.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Worse {
     Less,
@@ -15,7 +15,7 @@ struct Row {
     name: String,
     worse: Worse,
     digits: usize,
-    /// Of the released program, and of today's; those of one index were measured one after the other.
+    /// Measurements of the released and the current binary. Values at the same index were measured back to back.
     measured: [Vec<f64>; 2],
 }
 
@@ -36,17 +36,18 @@ fn median(values: &[f64]) -> f64 {
     f64::midpoint(values[low], values[high])
 }
 
-/// Two of the same program differ by so much and more: by who leads, and by where memory happens to lie.
+/// Noise threshold. Two runs of the same binary differ by at least this much, depending on the leader and on memory
+/// layout.
 const NOISE_THRESHOLD: f64 = 0.02;
 
 impl Row {
-    /// Today's to the released one's in each round, sorted.
+    /// Returns the sorted per-round ratios of the current binary to the released one.
     fn ratios(&self) -> Vec<f64> {
         let [old, new] = &self.measured;
         sorted(old.iter().zip(new).map(|(old, new)| new / old))
     }
 
-    /// Three quarters of the rounds agree: one that is as good as the released one seldom looks so.
+    /// Returns true if three quarters of the rounds show a regression, which rarely happens by chance.
     fn is_worse(&self) -> bool {
         let ratios = self.ratios();
         let quarter = ratios.len() / 4;
@@ -58,7 +59,7 @@ impl Row {
 }
 
 impl Report {
-    /// One measurement of the released program (`side` 0) or of today's (1).
+    /// Adds a measurement of the released binary (`side` 0) or the current one (`side` 1).
     pub fn add(&mut self, name: &str, worse: Worse, digits: usize, side: usize, value: f64) {
         let known = self.rows.iter().position(|row| row.name == name);
         let at = known.unwrap_or_else(|| {

@@ -1,4 +1,4 @@
-//! The objects of a workload, made and looked at through the API.
+//! Creates and inspects a scheduler workload's objects through the API.
 
 use std::time::{Duration, Instant};
 
@@ -14,11 +14,11 @@ use super::workloads::{
     BEFORE, CLASS, IMPORTANT, MEASURED, PREEMPTOR_INTERVAL, PRIORITY, SCHEDULER, Workload,
 };
 
-/// Objects that are made at a time.
+/// Number of concurrent create requests.
 const CREATE_CONCURRENCY: usize = 64;
-/// How long anything that has to come may take: twenty thousand pods have to get nodes before the last measurement.
+/// Timeout for any awaited condition. The last workload must first schedule 20,000 pods.
 const TIMEOUT: Duration = Duration::from_secs(300);
-/// Between looks at one pod: a hundred a second cost the servers next to nothing.
+/// Interval between polls of one pod. 100 requests per second are a negligible load.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 pub struct Cluster<'a> {
@@ -31,7 +31,7 @@ impl<'a> Cluster<'a> {
         Cluster { client, workload }
     }
 
-    /// All that is there when the clock starts.
+    /// Creates all objects that must exist before timing starts.
     pub async fn prepare(&self, nodes: u32) -> anyhow::Result<()> {
         let class = json!({
             "apiVersion": "scheduling.k8s.io/v1", "kind": "PriorityClass",
@@ -73,7 +73,7 @@ impl<'a> Cluster<'a> {
         Ok(())
     }
 
-    /// Waits until an object is as it should be.
+    /// Waits until an object exists and satisfies `predicate`.
     async fn wait_for(
         &self,
         kind: &Kind,
@@ -96,7 +96,7 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    /// Brings the scheduler that the measured pods ask for.
+    /// Adds the scheduler profile that the measured pods name.
     pub async fn enable_scheduler(&self) -> anyhow::Result<()> {
         let file = json!({
             "apiVersion": "kubescheduler.config.k8s.io/v1", "kind": "KubeSchedulerConfiguration",
@@ -110,7 +110,7 @@ impl<'a> Cluster<'a> {
         self.create(kinds::CONFIG_MAP, vec![object]).await
     }
 
-    /// Important pods come until the task is ended, where the workload has any.
+    /// Spawns a task that creates high-priority pods until it is aborted, if the workload uses preemption.
     pub fn spawn_preemptors(&self) -> JoinHandle<anyhow::Result<()>> {
         let (client, preempts) = (self.client.clone(), self.workload.preempts);
         tokio::spawn(async move {
@@ -128,13 +128,13 @@ impl<'a> Cluster<'a> {
         })
     }
 
-    /// Returns when every measured pod has a node.
+    /// Waits until every measured pod is bound.
     pub async fn all_bound(&self) -> anyhow::Result<()> {
         self.bound(MEASURED, self.workload.measured).await
     }
 
-    /// The pod that was made last is looked at until it has a node, then those that have none are listed: one that is cheap,
-    /// and one that leaves no doubt.
+    /// Waits until all pods in a namespace are bound. Polls the last pod, which is cheap, and then lists unbound pods
+    /// to confirm.
     async fn bound(&self, namespace: &str, pods: usize) -> anyhow::Result<()> {
         let mut last = format!("pod-{:05}", pods.saturating_sub(1));
         let waiting = ListOptions {
@@ -154,7 +154,7 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    /// Looks where the pods went. Answers how many of the important ones have a node.
+    /// Verifies the pod placement. Returns the number of high-priority pods that are bound.
     pub async fn check(&self) -> anyhow::Result<usize> {
         let measured = self.list(MEASURED).await?;
         ensure!(

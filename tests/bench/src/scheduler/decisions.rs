@@ -1,4 +1,4 @@
-//! The same pods, placed without an API: what the decisions alone take, of one core.
+//! Schedules the same pods in-process without an API, to measure the CPU cost of the decisions alone.
 
 use std::time::Duration;
 
@@ -10,12 +10,13 @@ use trireme_model::kinds::{self, Kind};
 use super::workloads::{BEFORE, PRIORITY, Workload};
 use crate::process::own_cpu_nanos;
 
-/// Important pods that wait among the others, where a workload has any: as many as come in some seconds.
+/// Number of high-priority pods among the pending ones in preemption workloads, about as many as arrive in a few
+/// seconds.
 const PREEMPTORS: usize = 15;
-/// A plan places thousands of pods, so these are far more than the largest workload has.
+/// Upper bound on planning passes. One pass places thousands of pods, so no workload comes close.
 const MAX_PLANS: u64 = 1_000;
 
-/// Pods a second that plans are made for.
+/// Returns the number of pods scheduled per second of CPU time.
 pub fn per_second(workload: &Workload, nodes: u32) -> anyhow::Result<f64> {
     let mut cluster = SimulatedCluster {
         view: View::new(trireme_client::now()),
@@ -45,11 +46,11 @@ pub fn per_second(workload: &Workload, nodes: u32) -> anyhow::Result<f64> {
     Ok(pods as f64 / cluster.spent.as_secs_f64())
 }
 
-/// A view of which every decision is carried out at once.
+/// A cluster view to which every scheduling decision is applied immediately.
 struct SimulatedCluster {
     view: View,
     made: usize,
-    /// On plans.
+    /// CPU time spent on planning.
     spent: Duration,
 }
 
@@ -65,7 +66,7 @@ impl SimulatedCluster {
         Ok(())
     }
 
-    /// Makes plans until so many pods have got their nodes.
+    /// Runs planning passes until `pods` pods are bound.
     fn place(&mut self, pods: usize) -> anyhow::Result<()> {
         let mut bound = 0;
         for seed in 0..MAX_PLANS {
@@ -83,7 +84,7 @@ impl SimulatedCluster {
         Ok(())
     }
 
-    /// Answers whether a pod has its node now.
+    /// Applies an action to the view. Returns true if it bound a pod.
     fn apply_action(&mut self, action: Action) -> anyhow::Result<bool> {
         match action {
             Action::Bind {
@@ -99,7 +100,7 @@ impl SimulatedCluster {
             Action::UpdateStatus { kind, object } => {
                 self.view.update(&kind, Change::Upsert(object))?;
             }
-            // A victim is told why it goes, and deleted by the same plan.
+            // A preemption victim gets a disruption condition and is deleted by the same plan.
             Action::Patch { namespace, .. } if namespace == BEFORE => {}
             Action::Delete {
                 kind,

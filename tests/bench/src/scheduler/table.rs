@@ -1,4 +1,4 @@
-//! What is printed.
+//! Text and JSON output of the scheduler benchmark.
 
 use std::fmt;
 
@@ -8,10 +8,10 @@ use super::BindResult;
 
 pub struct Line {
     pub workload: &'static str,
-    /// Pods a second that have to be bound.
+    /// Target throughput in pods per second.
     pub wanted: f64,
     pub decided_per_second: f64,
-    /// Nothing where there were no servers.
+    /// `None` if the benchmark ran without servers.
     pub bound: Option<BindResult>,
 }
 

@@ -1,4 +1,4 @@
-//! Nodes and pods as Kubernetes' own measurement of its scheduler has them (test/integration/scheduler_perf), in its numbers.
+//! Nodes and pods with the shapes and counts of the Kubernetes scheduler benchmark (`test/integration/scheduler_perf`).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,30 +7,30 @@ use anyhow::{Context as _, ensure};
 use serde_json::{Value, json};
 use trireme_model::meta;
 
-/// Of the pods that have their nodes before the clock starts, of those that are measured, and of those that come meanwhile
-/// and matter more.
+/// Namespace of the pods that are bound before timing starts. The next two hold the measured pods and the high-priority
+/// pods.
 pub const BEFORE: &str = "sched-0";
 pub const MEASURED: &str = "sched-1";
 pub const IMPORTANT: &str = "sched-2";
 
-/// Whom the measured pods ask for.
+/// Scheduler name of the measured pods.
 pub const SCHEDULER: &str = "measured";
-/// The class of pods that matter more, and its value.
+/// PriorityClass of the high-priority pods. `PRIORITY` is its value.
 pub const CLASS: &str = "important";
 pub const PRIORITY: i32 = 10;
-/// How often one of them comes.
+/// Interval at which high-priority pods are created.
 pub const PREEMPTOR_INTERVAL: Duration = Duration::from_millis(200);
 
 const ZONE: &str = "topology.kubernetes.io/zone";
 const HOSTNAME: &str = "kubernetes.io/hostname";
 const MAX_SKEW: usize = 5;
-/// What Kubernetes asks of its own scheduler, times this.
+/// The target throughput is the upstream threshold times this factor.
 const FACTOR: f64 = 10.0;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Shape {
     Default,
-    /// Takes most of what a node has left for one pod, and goes at once when it has to.
+    /// A preemption victim: requests a large share of a node's CPU and terminates immediately.
     Filling,
     Spread,
     Affinity,
@@ -39,14 +39,14 @@ enum Shape {
 
 pub struct Workload {
     pub name: &'static str,
-    /// Pods a second.
+    /// Throughput threshold of the upstream benchmark, in pods per second.
     upstream_threshold: f64,
     zones: &'static [&'static str],
     pub before: usize,
     before_shape: Shape,
     pub measured: usize,
     shape: Shape,
-    /// Important pods come meanwhile, and others have to go for them.
+    /// True if high-priority pods arrive during the measurement and preempt others.
     pub preempts: bool,
 }
 
@@ -116,7 +116,7 @@ fn pod(namespace: &str, number: usize, shape: Shape) -> Value {
         "spec": {
             "automountServiceAccountToken": false,
             "terminationGracePeriodSeconds": 0,
-            // Nobody hears from the nodes.
+            // The nodes send no heartbeats, so tolerate their taints.
             "tolerations": [{"operator": "Exists"}],
             "containers": [{
                 "name": "pause", "image": "registry.k8s.io/pause:3.10", "ports": [{"containerPort": 80}],
@@ -144,12 +144,12 @@ fn pod(namespace: &str, number: usize, shape: Shape) -> Value {
 }
 
 impl Workload {
-    /// Pods a second that have to be bound.
+    /// Returns the target throughput in pods per second.
     pub fn wanted(&self) -> f64 {
         self.upstream_threshold * FACTOR
     }
 
-    /// A node as it is when nobody has heard from it for long: nothing has to be written about it.
+    /// Returns a node that is already marked unreachable, so that no controller needs to update it.
     pub fn node(&self, number: u32) -> Value {
         let name = format!("node-{number:05}");
         let zone = self.zones[number as usize % self.zones.len()];
@@ -186,7 +186,7 @@ impl Workload {
         pods.collect()
     }
 
-    /// One for which others have to go.
+    /// Returns a high-priority pod that fits only by preemption.
     pub fn preemptor_pod(number: usize) -> Value {
         let mut pod = pod(IMPORTANT, number, Shape::Default);
         pod["spec"]["priorityClassName"] = CLASS.into();
@@ -194,7 +194,7 @@ impl Workload {
         pod
     }
 
-    /// Whether the pods are where their workload allows it.
+    /// Checks that the pod placement satisfies the workload's constraints.
     pub fn check(&self, measured: &[Value], before: &[Value]) -> anyhow::Result<()> {
         let mut on_node: BTreeMap<usize, usize> = BTreeMap::new();
         let mut in_zone = vec![0; self.zones.len()];

@@ -1,4 +1,4 @@
-//! Three members of a system, as child processes.
+//! A three-member Trireme or etcd cluster, as child processes.
 
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ use super::wire::maintenance_client::MaintenanceClient;
 use super::wire::{ResponseHeader, StatusRequest};
 use crate::process;
 
-/// A cluster that has no leader by then has failed to start.
+/// Timeout for the cluster to elect a leader.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub enum System {
@@ -92,7 +92,7 @@ impl Cluster {
                     command
                 }
             };
-            // What it says goes beside its data; etcd is talkative whatever it is told.
+            // Write logs next to the data, because etcd is verbose at any log level.
             let log = std::fs::File::create(data.join(format!("{}-{n}.log", system.name())))?;
             command
                 .stdin(Stdio::null())
@@ -125,7 +125,7 @@ impl Cluster {
             .collect()
     }
 
-    /// The client address of the member that leads.
+    /// Returns the client address of the leader.
     pub async fn leader(&self) -> anyhow::Result<String> {
         let began = Instant::now();
         while began.elapsed() < START_TIMEOUT {
@@ -143,14 +143,14 @@ impl Cluster {
         )
     }
 
-    /// CPU time that all members have used.
+    /// Returns the total CPU time of all members.
     pub fn cpu(&self) -> anyhow::Result<Duration> {
         let each = self.members.iter().map(|member| member.process.id());
         let nanos: u64 = each.map(process::cpu_nanos).sum::<std::io::Result<_>>()?;
         Ok(Duration::from_nanos(nanos))
     }
 
-    /// Memory that all members hold, in bytes.
+    /// Returns the total RSS of all members, in bytes.
     pub fn memory(&self) -> anyhow::Result<u64> {
         self.members
             .iter()

@@ -1,4 +1,4 @@
-//! Clients that put, each one thing after the other, and what that measured.
+//! Closed-loop put load and its measurements.
 
 use std::time::{Duration, Instant};
 
@@ -9,16 +9,16 @@ use super::cluster::Cluster;
 use super::wire::PutRequest;
 use super::wire::kv_client::KvClient;
 
-/// Clients share connections as those of one program do.
+/// Number of clients that share a connection, as they would within one process.
 const CLIENTS_PER_CONNECTION: usize = 16;
-/// Not measured: connections open, batches form.
+/// Unmeasured warm-up time, during which connections open and batching reaches a steady state.
 const WARM_UP: Duration = Duration::from_secs(1);
 
 pub struct Load {
     pub clients: usize,
     pub value_bytes: usize,
     pub time: Duration,
-    /// Of the keys, which are all new.
+    /// Key prefix. Every put writes a new key.
     pub prefix: String,
 }
 
@@ -27,7 +27,7 @@ pub struct Measurement {
     pub puts_per_second: f64,
     pub p50_ms: f64,
     pub p99_ms: f64,
-    /// Of all members together.
+    /// CPU time of all members per put.
     pub cpu_us_per_put: f64,
     pub memory_mib: f64,
 }

@@ -1,4 +1,4 @@
-//! One member of ours: a replica behind as much of etcd's API as the load needs.
+//! A Trireme store member that serves the subset of the etcd API that the benchmark uses.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -30,12 +30,12 @@ pub struct Options {
     client_address: SocketAddr,
     #[arg(long)]
     directory: PathBuf,
-    /// Threads that run tasks.
+    /// Number of worker threads.
     #[arg(long, default_value_t = default_threads())]
     pub threads: usize,
 }
 
-/// As many as `trireme server` has.
+/// Returns the number of worker threads that `trireme server` uses.
 pub fn default_threads() -> usize {
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     (cores / 2).clamp(1, 4)
@@ -54,13 +54,13 @@ pub async fn run(options: Options) -> anyhow::Result<()> {
         .peers
         .get(index)
         .context("--id exceeds the number of peers")?;
-    // Plain TCP between members, as etcd has it in this comparison.
+    // Peers use plain TCP, as etcd does in this comparison.
     let replica = Replica::open(ReplicaConfig {
         id: options.id,
         storage: Storage::Directory(options.directory),
         dial: Arc::new(TcpDial),
-        // etcd's own defaults: on a machine that is busy with both systems, and with the clients of
-        // both, ours would elect new leaders in the middle of a measurement.
+        // Use etcd's default timing. With both systems and their clients loading the host, Trireme's default would
+        // trigger elections during a measurement.
         timing: Timing {
             heartbeat_ms: 100,
             election_min_ms: 1000,

@@ -1,4 +1,4 @@
-//! What is printed.
+//! Table and JSON output of the store benchmark.
 
 use std::fmt::Write;
 
@@ -9,7 +9,7 @@ use super::load::Measurement;
 
 pub struct Row {
     pub clients: usize,
-    /// For each system, its measurements; those of one index were made one after the other.
+    /// Measurements per system. Values at the same index were measured back to back.
     pub rounds: Vec<Vec<Measurement>>,
 }
 
@@ -65,7 +65,7 @@ impl Column {
         median(rounds.iter().map(self.value))
     }
 
-    /// Of ours to theirs.
+    /// Returns the median ratio of Trireme to etcd.
     fn ratio(&self, row: &Row) -> Option<f64> {
         let [theirs, ours] = &row.rounds[..] else {
             return None;

@@ -1,8 +1,9 @@
-//! A device plugin, as nodes meet them: it speaks the kubelet's protocol, and runs in a pod with the kubelet's directory
-//! mounted where every manifest has it.
+//! Device plugin for tests. It implements the kubelet device plugin protocol and runs in a pod with the kubelet
+//! directory mounted at the standard path.
 //!
-//! Environment: `RESOURCE`, what pods ask for; `DEVICES`, a directory with a file for each device, which is healthy as long as
-//! the file says so; `REFUSAL`, why it gives nobody any, if it does not. What it gives is `/dev/null` by another name.
+//! Environment variables: `RESOURCE` is the extended resource name. `DEVICES` is a directory with one file per device
+//! that contains its health. `REFUSAL`, if set, is an error with which every allocation fails. Each allocated device is
+//! `/dev/null` under another name.
 
 #![forbid(unsafe_code)]
 
@@ -24,9 +25,9 @@ use trireme_proto::deviceplugin::device_plugin_server::{DevicePlugin, DevicePlug
 use trireme_proto::deviceplugin::registration_client::RegistrationClient;
 use trireme_proto::deviceplugin::*;
 
-/// Where plugins and nodes find each other, on every machine.
+/// Standard directory for device plugin sockets.
 const DIRECTORY: &str = "/var/lib/kubelet/device-plugins";
-/// How often it looks at its devices, and whether the node has forgotten it.
+/// Interval between checks of device health and of the plugin socket.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Clone)]
@@ -38,7 +39,7 @@ struct Plugin {
 type RpcResult<T> = Result<Response<T>, Status>;
 
 impl Plugin {
-    /// Each device, and what its file says of it.
+    /// Returns the health of each device, read from its file.
     fn read_devices(&self) -> std::io::Result<BTreeMap<String, String>> {
         let mut found = BTreeMap::new();
         for entry in std::fs::read_dir(&self.devices)? {
@@ -69,7 +70,7 @@ impl DevicePlugin for Plugin {
         tokio::spawn(async move {
             let mut last_sent = None;
             while !sender.is_closed() {
-                // A file that is being replaced is there the next time.
+                // A read can fail while a file is being replaced. The next poll picks it up.
                 if let Ok(found) = plugin.read_devices()
                     && last_sent.as_ref() != Some(&found)
                 {
@@ -152,11 +153,11 @@ fn main() -> Result<()> {
     })
 }
 
-/// Serves and registers, until the node removes the socket: then it has been started anew.
+/// Registers and serves until the node removes the socket, which indicates an agent restart.
 async fn run(resource: &str, plugin: &Plugin) -> Result<()> {
     let name = format!("{}.sock", resource.replace('/', "-"));
     let socket = Path::new(DIRECTORY).join(&name);
-    // Of an earlier process.
+    // Remove a stale socket left by an earlier process.
     let _ = std::fs::remove_file(&socket);
     let listener = UnixListener::bind(&socket).with_context(|| socket.display().to_string())?;
     let serving = tokio::spawn(serve(listener, DevicePluginServer::new(plugin.clone())));

@@ -1,4 +1,4 @@
-//! The tests' storage driver as the program of a pod: `storage-driver NAME NODE`.
+//! Runs the test CSI driver in a pod: `storage-driver NAME NODE`.
 
 #![forbid(unsafe_code)]
 

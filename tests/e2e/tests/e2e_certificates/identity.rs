@@ -1,5 +1,5 @@
-//! People and programs who log in: by a certificate that they have asked for, a bootstrap token, or somebody who vouches for
-//! them; and who acts as somebody else. With stock kubectl and openssl.
+//! Authentication by CertificateSigningRequest, bootstrap token, node certificate and OIDC, and impersonation. Uses
+//! kubectl and openssl.
 
 use std::io::Write;
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -21,7 +21,7 @@ kind: AuthenticationConfiguration
 anonymous: {enabled: true, conditions: [{path: /readyz}]}
 ";
 
-/// Runs openssl in a directory, and answers what it prints.
+/// Runs openssl in a directory and returns its stdout.
 fn openssl(directory: &Path, arguments: &[&str], input: &[u8]) -> Result<Vec<u8>> {
     let mut child = Command::new("openssl")
         .args(arguments)
@@ -32,7 +32,7 @@ fn openssl(directory: &Path, arguments: &[&str], input: &[u8]) -> Result<Vec<u8>
         .spawn()
         .context("failed to start openssl")?;
     let mut stdin = child.stdin.take().context("piped")?;
-    // Those that read nothing may have ended.
+    // Subcommands that read no input may have exited already.
     stdin.write_all(input).ok();
     drop(stdin);
     let output = child.wait_with_output()?;
@@ -44,7 +44,7 @@ fn openssl(directory: &Path, arguments: &[&str], input: &[u8]) -> Result<Vec<u8>
     Ok(output.stdout)
 }
 
-/// A kubectl of somebody who has these credentials and no others.
+/// Returns a kubectl that uses only the given credentials.
 fn kubectl_of(cluster: &Cluster, name: &str, credentials: Value) -> Result<Kubectl> {
     let admin = cluster.kubectl(VERSION)?;
     let mut config = admin.json(&["config", "view", "--raw"])?;
@@ -167,7 +167,7 @@ stringData:
     Ok(())
 }
 
-/// A node's own certificate opens what its pods use.
+/// Checks that a node certificate grants access only to Secrets that its pods use.
 fn by_node_certificate(cluster: &Cluster) -> Result<()> {
     let admin = cluster.kubectl(VERSION)?;
     for secret in ["used", "other"] {
@@ -196,7 +196,7 @@ spec:
     Ok(())
 }
 
-/// Somebody who vouches for users: files behind HTTPS.
+/// An OIDC issuer: static discovery and JWKS files served over HTTPS.
 struct Issuer {
     url: String,
     server: Child,
@@ -204,7 +204,7 @@ struct Issuer {
 
 impl Drop for Issuer {
     fn drop(&mut self) {
-        // It may have ended.
+        // The process may have exited already.
         self.server.kill().ok();
         self.server.wait().ok();
     }
@@ -247,14 +247,14 @@ impl Issuer {
         let modulus = bytes.collect::<Result<Vec<u8>, _>>()?;
         let point = ["pkey", "-in", "ec.pem", "-pubout", "-outform", "DER"];
         let point = openssl(directory, &point, b"")?;
-        // It ends with both coordinates.
+        // The DER encoding ends with the two coordinates.
         let (x, y) = point[point.len() - 64..].split_at(32);
         let encode = |bytes: &[u8]| URL_SAFE_NO_PAD.encode(bytes);
         let keys = json!({"keys": [
             {"kty": "RSA", "kid": "RS256", "use": "sig", "n": encode(&modulus), "e": "AQAB"},
             {"kty": "EC", "kid": "ES256", "use": "sig", "crv": "P-256", "x": encode(x), "y": encode(y)},
         ]});
-        // A free port; who takes it first has it.
+        // Pick a free port. Another process could take it before the server binds it.
         let address = TcpListener::bind(format!("{gateway}:0"))?.local_addr()?;
         let url = format!("https://{address}");
         let about = json!({"issuer": url, "jwks_uri": format!("{url}/keys.json")});
@@ -306,7 +306,7 @@ fn listens(address: SocketAddr) -> Result<()> {
     Ok(())
 }
 
-/// A signature by a curve as tokens have it: two numbers of 32 bytes, which openssl writes as DER.
+/// Converts a DER ECDSA signature from openssl to the JWS format: two 32-byte integers.
 fn der_to_jws_signature(der: &[u8]) -> Result<Vec<u8>> {
     let mut rest = der.get(2..).context("DER sequence is truncated")?;
     let mut numbers = Vec::new();
@@ -356,14 +356,14 @@ fn by_oidc(cluster: &Cluster, file: &Path) -> Result<()> {
     }
     holder("RS256", "mallory")?.fails(&["auth", "whoami"])?;
 
-    // A file with faults is told of by field, and what was believed before still is.
+    // An invalid file is reported with the field path, and the previous configuration stays in effect.
     std::fs::write(file, configuration(&json!({"url": issuer.url})).to_string())?;
     eventually("the validation error is logged", TIMEOUT, || {
         let logs = cluster.logs();
         ensure!(logs.contains("jwt[0].issuer.audiences"), "{logs}");
         Ok(())
     })?;
-    // Nor does it matter that the issuer is gone.
+    // Tokens stay valid while the issuer is unavailable.
     drop(issuer);
     let ann = cluster.scratch().join("ann.kubeconfig");
     let ann = Kubectl::new(VERSION, &ann, cluster.scratch())?;

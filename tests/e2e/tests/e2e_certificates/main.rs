@@ -1,4 +1,4 @@
-//! Certificates that end within seconds, under a cluster that does not notice.
+//! Certificate renewal and join tokens, with certificates that expire within seconds.
 
 mod identity;
 mod workloads;
@@ -13,7 +13,8 @@ use e2e::{Cluster, Kubectl, eventually};
 use nix::sys::signal::Signal;
 use trireme_identity::Validity;
 
-/// Renewals come after two thirds of it, and have the rest for a loaded machine.
+/// Certificate lifetime in seconds. Renewal starts after two thirds of it, which leaves the rest as margin on a loaded
+/// host.
 const CERTIFICATE_TTL_SECONDS: &str = "24";
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -24,7 +25,7 @@ fn read_validity(certificate: &Path) -> Result<Validity> {
     )?)
 }
 
-/// Waits for a certificate to be over.
+/// Waits until a certificate has expired.
 fn wait_for_expiry(what: &str, span: Validity) -> Result<()> {
     eventually(what, TIMEOUT, || {
         ensure!(span.is_expired(SystemTime::now()), "{span:?}");
@@ -39,7 +40,7 @@ fn run(arguments: &[&str]) -> Result<(bool, String)> {
     Ok((output.status.success(), String::from_utf8(printed)?))
 }
 
-/// A token for nodes never yields the keys that servers get, and one that is revoked yields nothing.
+/// A node token never grants the server keys, and a revoked token grants nothing.
 #[test]
 fn join_tokens_are_scoped_and_revocable() -> Result<()> {
     let cluster = Cluster::up(&["--servers", "1", "--nodes", "0"])?;
@@ -101,7 +102,7 @@ fn certificates_renew_and_offline_node_rejoins() -> Result<()> {
         .iter()
         .map(|file| read_validity(file))
         .collect::<Result<Vec<_>>>()?;
-    // Nobody takes a living node's name.
+    // A new node cannot join under the name of a live node.
     let gateway = cluster.state()?["gateway"].clone();
     let token = data.join("server-1/token");
     let server = cluster.machine("server-1")?["address"].clone();
@@ -137,7 +138,7 @@ fn certificates_renew_and_offline_node_rejoins() -> Result<()> {
     }
     wait_for_expiry("the initial administrator certificate expires", admin)?;
 
-    // Whoever comes with one of those is told so, and everybody else goes on.
+    // A client with an expired certificate is rejected, while all other clients keep working.
     let late = Kubectl::new("1.37", &old, cluster.scratch())?;
     let error = late.fails(&["get", "pods"])?;
     ensure!(
@@ -147,7 +148,7 @@ fn certificates_renew_and_offline_node_rejoins() -> Result<()> {
     let kubectl = cluster.kubectl("1.37")?;
     let check_logs = || {
         eventually("the node serves its pod's logs", TIMEOUT, || {
-            // Takes over the administrator's next certificate, too.
+            // `trireme status` also copies the renewed administrator certificate into the kubeconfig.
             cluster.status()?;
             let pod = kubectl.ok(&["get", "pods", "-l", "app=hello", "-o", "name"])?;
             let pod = pod.lines().next().context("no pod found")?;
@@ -162,7 +163,7 @@ fn certificates_renew_and_offline_node_rejoins() -> Result<()> {
     let listed = String::from_utf8(output.stdout)?;
     ensure!(listed.contains("system:node:node-1"), "{listed}");
 
-    // A node that was away for longer than its certificate lasts.
+    // A node that was offline for longer than its certificate's lifetime can rejoin.
     let args = cluster.stop_machine("node-1", Signal::SIGKILL)?;
     wait_for_expiry(
         "the node certificate expires",

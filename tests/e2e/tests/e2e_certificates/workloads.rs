@@ -1,4 +1,4 @@
-//! The certificates of the mesh.
+//! Renewal of mesh workload certificates.
 
 use anyhow::{Context, Result, ensure};
 use e2e::{Cluster, eventually};
@@ -44,7 +44,7 @@ fn xds_stream_renews_certificates_while_token_is_valid() -> Result<()> {
         let serial = identity["chain"][0]["serial_number"].as_str();
         Ok(serial.context("no certificate")?.to_owned())
     };
-    // When it was opened; none where there is none.
+    // Returns the time at which the proxy's xDS stream connected, if it has one.
     let stream = || -> Result<Option<u64>> {
         let status = mesh("status")?;
         let mut all = status["workloads"]

@@ -20,7 +20,7 @@ fn decode(field: &Value) -> Result<String> {
     Ok(String::from_utf8(bytes)?)
 }
 
-/// Writes a plugin that returns `status`, and returns a user who runs it by a relative path.
+/// Writes an exec credential plugin that returns `status`. Returns a kubeconfig user that runs it by a relative path.
 fn plugin(directory: &Path, name: &str, status: Value) -> Result<Value> {
     let credential =
         json!({"apiVersion": EXEC_VERSION, "kind": "ExecCredential", "status": status});
@@ -146,7 +146,8 @@ fn check_dashboard_sends_token(kubeconfig: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Adds `other` to the kubeconfig that `trireme up` wrote for `first`, as a user does who has exported that file.
+/// Adds `other` to the kubeconfig that `trireme up` wrote for `first`, as a user might, and checks that commands follow
+/// the selected context.
 pub fn check_context_selection(first: &Cluster, other: &Cluster) -> Result<()> {
     let (kubectl, path) = (first.kubectl(KUBECTL)?, first.data().join("kubeconfig"));
     let (mut config, mut added) = (admin_kubeconfig(first)?, admin_kubeconfig(other)?);

@@ -1,4 +1,4 @@
-//! The operator's commands: which cluster they act on, as which user, and what RBAC lets that user do.
+//! Operator commands: cluster and user selection from the kubeconfig, and RBAC enforcement.
 
 mod kubeconfig;
 mod permissions;

@@ -36,7 +36,7 @@ pub fn check_rule_per_operation(cluster: &Cluster) -> Result<()> {
     let backup = format!("backup save {}", file.display());
     let explain = |namespace| format!("explain route -n {namespace} --from pod/a --to http://b");
 
-    // A RoleBinding grants explanations in its namespace, and nothing that concerns the whole cluster.
+    // A RoleBinding allows `explain` in its namespace, but no cluster-scoped operation.
     grant(json!([rule("*", "*")]))?;
     bind("rolebinding", "operator")?;
     fails(&mut run(&explain("default"))?, "no pod of pod default/a")?;
@@ -44,7 +44,7 @@ pub fn check_rule_per_operation(cluster: &Cluster) -> Result<()> {
     fails(&mut run("status")?, "cannot get resource \"servers\"")?;
     fails(&mut run(&backup)?, "cannot create resource \"backups\"")?;
 
-    // Roles that are considered read-only neither take a backup nor rotate a key.
+    // Roles that are considered read-only must not allow backups or key rotation.
     grant(json!([
         {"apiGroups": ["*"], "resources": ["*"], "verbs": ["get", "list", "watch"]},
         {"nonResourceURLs": ["*"], "verbs": ["*"]},
@@ -96,7 +96,7 @@ pub fn check_rule_per_operation(cluster: &Cluster) -> Result<()> {
             let denied = format!("cannot {verb} resource \"{resource}\"");
             match line == granted {
                 true => drop(succeeds(&mut run(line)?)?),
-                // An existing file is rejected before the request.
+                // Use a new file name, because an existing file is rejected before the request is sent.
                 false => fails(&mut run(&line.replace(".backup", ".denied"))?, &denied)?,
             }
         }

@@ -1,4 +1,4 @@
-//! Tokens of service accounts, and what a review says of them.
+//! Conformance cases for service account tokens and TokenReview.
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
@@ -19,7 +19,7 @@ pub const CASES: &[Case] = &[
 
 const ACCOUNT: &str = "robot";
 
-/// Who shows this token, which must be one of the account.
+/// Returns the user info from a TokenReview of `token`, which must belong to the test account.
 fn user_of(scene: &CaseContext, token: &str) -> Result<Value> {
     let reviews = scene.global("authentication.k8s.io/v1", "TokenReview");
     let mut review = reviews.send("POST", "", json!({"spec": {"token": token}}))?;
@@ -39,7 +39,7 @@ fn token_request(scene: &CaseContext) -> Result<()> {
     user_of(scene, text(&issued["status"]["token"])).map(drop)
 }
 
-/// A pod's token tells which one it is, and of which pod on which node.
+/// Checks that a mounted token carries its own ID and identifies its pod and node.
 fn mounted_token(scene: &CaseContext) -> Result<()> {
     scene
         .core("ServiceAccount")

@@ -1,4 +1,4 @@
-//! What a case has: a connection, a namespace of its own, and images.
+//! Per-case test context: an API connection, a dedicated namespace and images.
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
@@ -6,22 +6,22 @@ use serde_json::{Value, json};
 use crate::objects::{Objects, condition, expect_fields, name, until, with};
 use crate::wire::{PROTOBUF, Wire, escaped};
 
-/// A first process that idles, and ends when it is asked to.
+/// A container command that idles and exits on SIGTERM.
 pub const IDLE: &str = "trap exit TERM; sleep 100000 & wait";
 
 pub struct CaseContext<'a> {
     pub wire: Wire,
     pub cluster: &'a e2e::Cluster,
-    /// Also the name of what the case makes outside namespaces, and the key of a label of the namespace.
+    /// The case's namespace. Also used as the name of its cluster-scoped objects and as a label key on the namespace.
     pub namespace: String,
-    /// Busybox, with `v1` in /etc/version.
+    /// A busybox image with `v1` in `/etc/version`.
     pub image: &'a str,
-    /// The same with `v2`.
+    /// A busybox image with `v2` in `/etc/version`.
     pub other_image: &'a str,
 }
 
 impl CaseContext<'_> {
-    /// Makes the namespace, and waits for what the controllers put into each.
+    /// Creates the namespace and waits for its default ServiceAccount and root CA ConfigMap.
     pub fn open(&self) -> Result<()> {
         let metadata = json!({"name": self.namespace, "labels": {&self.namespace: "true"}});
         self.global("v1", "Namespace")
@@ -54,7 +54,7 @@ impl CaseContext<'_> {
         self.local("v1", kind)
     }
 
-    /// Selects the case's namespace.
+    /// Returns a label selector for the case's namespace.
     pub fn selector(&self) -> Value {
         json!({"matchLabels": {&self.namespace: "true"}})
     }
@@ -63,13 +63,13 @@ impl CaseContext<'_> {
         json!({"name": name, "image": self.image, "command": ["/bin/sh", "-c", script]})
     }
 
-    /// A pod whose one container, `main`, idles unless `container` says otherwise.
+    /// Returns a pod with one idle container named `main`, overridden by `container`.
     pub fn pod(&self, name: &str, container: Value) -> Value {
         let container = with(self.container("main", IDLE), container);
         json!({"metadata": {"name": name}, "spec": {"terminationGracePeriodSeconds": 1, "containers": [container]}})
     }
 
-    /// Makes a pod, and answers it once it is ready.
+    /// Creates a pod and returns it once it is ready.
     pub fn start(&self, pod: Value) -> Result<Value> {
         let created = self.core("Pod").create(pod)?;
         self.ready(name(&created))
@@ -88,7 +88,7 @@ impl CaseContext<'_> {
         )))
     }
 
-    /// Runs a container with these fields, whose environment must have the lines that follow from its pod.
+    /// Runs a container with these fields, and checks that its environment contains the lines derived from its pod.
     pub fn environment(
         &self,
         container: Value,

@@ -1,4 +1,4 @@
-//! The kinds of devices by claim, through every verb and every sort of patch, while informers look on.
+//! Conformance cases for the Dynamic Resource Allocation (DRA) kinds: every verb and patch type, observed by informers.
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
@@ -23,12 +23,12 @@ pub const CASES: &[Case] = &[
 const RESOURCE: &str = "resource.k8s.io/v1";
 const LABEL: &str = "note.example.com";
 
-/// One object, which is made anew for each sort of patch.
+/// CRUD test of one object, which is recreated for each patch type.
 struct CrudTest<'a> {
     objects: Objects<'a>,
     first: Value,
     selector: &'a str,
-    /// Of all namespaces and of its own, each with the latest revision that it has told.
+    /// Watches on all namespaces and on the object's namespace, each with the latest revision that it received.
     informers: Vec<(StreamingResponse, u128)>,
     current: Value,
 }
@@ -59,7 +59,8 @@ impl<'a> CrudTest<'a> {
         Ok(test)
     }
 
-    /// Every informer comes to the object as it is now by an event of this type, and by no others than changes of it.
+    /// Waits until every informer receives the current object in an event of this type. Only `MODIFIED` events may
+    /// precede it.
     fn expect_event(&mut self, expected: &str) -> Result<()> {
         let (uid, written) = (&self.current["metadata"]["uid"], revision(&self.current)?);
         for (informer, latest) in &mut self.informers {
@@ -111,7 +112,7 @@ impl<'a> CrudTest<'a> {
         self.expect_change(after, subresource, change)
     }
 
-    /// Makes the change to a new object. `steps` are the same change as a JSON patch.
+    /// Recreates the object and patches it. `steps` is the same change as a JSON Patch.
     fn patch(
         &mut self,
         subresource: &str,
@@ -178,7 +179,7 @@ fn classes(scene: &CaseContext) -> Result<()> {
     )
 }
 
-/// Of a node that is not there, at first without devices.
+/// Tests a ResourceSlice for a nonexistent node, initially without devices.
 fn slices(scene: &CaseContext) -> Result<()> {
     let spec = json!({"driver": "absent.example.com", "nodeName": "absent", "pool": {"name": "all", "generation": 1, "resourceSliceCount": 1}});
     run_crud(
@@ -193,7 +194,7 @@ fn claim_spec() -> Value {
     json!({"devices": {"requests": [{"name": "one", "exactly": {"deviceClassName": "absent.example.com"}}]}})
 }
 
-/// The spec of a claim is for ever.
+/// Returns a label change, because the spec of a claim is immutable.
 fn label() -> Value {
     json!({"metadata": {"labels": {LABEL: "changed"}}})
 }
@@ -210,7 +211,7 @@ fn templates(scene: &CaseContext) -> Result<()> {
 
 fn claims(scene: &CaseContext) -> Result<()> {
     let mut test = CrudTest::begin(scene, &scene.local(RESOURCE, "ResourceClaim"), claim_spec())?;
-    // To have been given nothing is an allocation, too.
+    // An empty allocation is valid.
     let allocated = json!({"status": {"allocation": {}}});
     test.update("", &label())?;
     test.update("/status", &allocated)?;

@@ -1,4 +1,4 @@
-//! Discovery: all groups in one document, and group by group.
+//! Conformance cases for aggregated and legacy discovery.
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
@@ -26,7 +26,7 @@ pub const CASES: &[Case] = &[
 ];
 
 const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
-/// What Go's client for discovery accepts. It tells by the answer's media type which form it has got.
+/// The `Accept` header of client-go's discovery client, which detects the format from the response's media type.
 const CLIENT_GO_ACCEPT: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList,\
     application/json;g=apidiscovery.k8s.io;v=v2beta1;as=APIGroupDiscoveryList,application/json";
 
@@ -50,7 +50,8 @@ policy/v1/poddisruptionbudgets
 scheduling.k8s.io/v1/priorityclasses
 storage.k8s.io/v1/csinodes";
 
-/// `group/version/resource` of all that a client can use: it skips stale versions, and resources without a kind.
+/// Returns `group/version/resource` for every usable resource. Like client-go, it skips stale versions and resources
+/// without a kind.
 fn all(scene: &CaseContext, accept: &str) -> Result<Vec<String>> {
     let mut all = Vec::new();
     for root in ["/api", "/apis"] {
@@ -89,7 +90,7 @@ fn built_in(scene: &CaseContext, accept: &str) -> Result<()> {
     Ok(())
 }
 
-/// Defines a kind in a group of the case's own, which it answers.
+/// Creates a CRD in a group unique to the case, and returns the group.
 pub fn create_crd(scene: &CaseContext, kind: &str, spec: Value) -> Result<String> {
     let (group, singular) = (
         format!("{}.example.com", scene.namespace),
@@ -105,7 +106,7 @@ pub fn create_crd(scene: &CaseContext, kind: &str, spec: Value) -> Result<String
     Ok(group)
 }
 
-/// A kind need not begin with a capital.
+/// Tests discovery of a CRD. Its kind is lowercase, which is allowed.
 fn custom_resource(scene: &CaseContext, accept: &str) -> Result<()> {
     let schema = json!({"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}});
     let group = create_crd(
@@ -137,7 +138,8 @@ fn custom_resource(scene: &CaseContext, accept: &str) -> Result<()> {
     is_announced(false)
 }
 
-/// The three documents of the older form lead to a resource; each of `parts` is a subresource, or empty for itself.
+/// Checks that the three legacy discovery documents list a resource. Each of `parts` is a subresource, or empty for the
+/// resource itself.
 pub fn expect_in_discovery(objects: &Objects, parts: &[&str]) -> Result<()> {
     let get = |path: &str| {
         objects

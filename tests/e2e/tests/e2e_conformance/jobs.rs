@@ -1,4 +1,4 @@
-//! Jobs: policies for failed pods, limits for each index, and success before all have ended.
+//! Conformance cases for Jobs: pod failure policy, backoff limit per index and success policy.
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
@@ -49,14 +49,14 @@ fn jobs<'a>(scene: &'a CaseContext) -> Objects<'a> {
     scene.local("batch/v1", "Job")
 }
 
-/// Two pods at a time, with indexes, unless `spec` says otherwise.
+/// Returns an indexed Job with parallelism 2, overridden by `spec`.
 fn job(scene: &CaseContext, script: &str, spec: Value) -> Value {
     let pod = json!({"restartPolicy": "Never", "terminationGracePeriodSeconds": 1, "containers": [scene.container("main", script)]});
     let usual = json!({"parallelism": 2, "completionMode": "Indexed", "manualSelector": false, "template": {"spec": pod}});
     json!({"metadata": {"name": "work"}, "spec": with(usual, spec)})
 }
 
-/// Has all pods of a job run on one node, with a folder /notes that outlasts them.
+/// Pins a Job's pods to one node and mounts a host directory at `/notes` that outlives them.
 fn with_shared_directory(scene: &CaseContext, mut job: Value) -> Value {
     let folder = scene.cluster.scratch().join(&scene.namespace);
     let pod = &mut job["spec"]["template"]["spec"];
@@ -67,7 +67,7 @@ fn with_shared_directory(scene: &CaseContext, mut job: Value) -> Value {
     job
 }
 
-/// The job's status at the moment that it is seen to have ended so.
+/// Waits for the Job to finish with the given condition and reason, and returns its status.
 fn wait_for_finish(scene: &CaseContext, how: &str, reason: &str) -> Result<Value> {
     let interim = if how == "Failed" {
         "FailureTarget"
@@ -101,7 +101,7 @@ fn exit_code(scene: &CaseContext) -> Result<()> {
     wait_for_finish(scene, "Failed", "PodFailurePolicy").map(drop)
 }
 
-/// Three pods are evicted where two failures are allowed.
+/// Evicts three pods of a Job whose backoff limit is two.
 fn disruptions(scene: &CaseContext) -> Result<()> {
     let note = "/notes/$JOB_COMPLETION_INDEX";
     let script = format!("[ -e {note} ] && exit 0; : > {note}; sleep 100000");
@@ -182,7 +182,7 @@ fn named_succeed(scene: &CaseContext) -> Result<()> {
     first_suffices(scene, json!({"succeededIndexes": "0"}), 6)
 }
 
-/// The index 1 fails and keeps its place, so that no later one is begun before the first has succeeded.
+/// Index 1 keeps failing and occupies its slot, so no later index starts before index 0 has succeeded.
 fn first_suffices(scene: &CaseContext, rule: Value, backoff_limit: i32) -> Result<()> {
     let spec = json!({"completions": 5, "backoffLimit": backoff_limit, "successPolicy": {"rules": [rule]}});
     jobs(scene).create(job(scene, ODD_FAIL, spec))?;
@@ -192,7 +192,7 @@ fn first_suffices(scene: &CaseContext, rule: Value, backoff_limit: i32) -> Resul
     )
 }
 
-/// A condition of somebody else's outlasts what the controller writes.
+/// Checks that a condition added by a client survives the controller's status updates.
 fn status(scene: &CaseContext) -> Result<()> {
     let jobs = jobs(scene);
     let spec = json!({"completionMode": "NonIndexed", "completions": 4});

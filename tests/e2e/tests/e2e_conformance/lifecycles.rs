@@ -1,4 +1,4 @@
-//! Objects that are made, labelled and deleted, and nothing else.
+//! Conformance cases and helpers for basic object lifecycles: create, label and delete.
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
@@ -14,7 +14,7 @@ pub const CASES: &[Case] = &[
     ("ConfigMap should update ConfigMap successfully", config_map),
 ];
 
-/// Patches a label in, and finds the object by it. Answers the selector.
+/// Adds a label by patch and checks that a list finds the object by it. Returns the selector.
 pub fn label_by_patch(objects: &Objects, created: &Value, media_type: &str) -> Result<String> {
     let name = name(created);
     expect_fields(
@@ -32,7 +32,7 @@ pub fn label_by_patch(objects: &Objects, created: &Value, media_type: &str) -> R
     Ok(selector)
 }
 
-/// The same by an update; it is found among those of all namespaces.
+/// Adds a label by update and checks that a list across all namespaces finds the object. Returns the selector.
 pub fn label_by_update(objects: &Objects, created: &Value) -> Result<String> {
     let name = name(created);
     objects.set(name, &json!({"metadata": {"labels": {name: "updated"}}}))?;
@@ -41,7 +41,7 @@ pub fn label_by_update(objects: &Objects, created: &Value) -> Result<String> {
     Ok(selector)
 }
 
-/// Deletes by a name or a query, until nothing has the label.
+/// Deletes by name or query, and waits until no object matches `selector`.
 pub fn remove(objects: &Objects, what: &str, selector: &str) -> Result<()> {
     objects.delete(what)?;
     until(&format!("{what} is deleted"), &|| {
@@ -49,7 +49,7 @@ pub fn remove(objects: &Objects, what: &str, selector: &str) -> Result<()> {
     })
 }
 
-/// A first object is patched and deleted by its name, a second one is updated and deleted with its collection.
+/// Patches one object and deletes it by name, then updates a second one and deletes it as a collection.
 pub fn run_lifecycle(
     objects: &Objects,
     object: &dyn Fn(&str) -> Value,
@@ -65,7 +65,7 @@ pub fn run_lifecycle(
     remove(objects, &labelled(&selector), &selector)
 }
 
-/// No machine stands behind it.
+/// Tests the lifecycle of a Node object that has no real machine.
 fn node(scene: &CaseContext) -> Result<()> {
     let nodes = scene.global("v1", "Node");
     let ready = json!({"type": "Ready", "status": "True", "reason": "Said", "message": "so its maker says"});
@@ -83,7 +83,7 @@ fn config_map(scene: &CaseContext) -> Result<()> {
     let maps = scene.core("ConfigMap");
     let map = |data: &Value| json!({"metadata": {"name": "settings", "namespace": scene.namespace}, "data": data});
     maps.create(map(&json!({"one": "1", "two": "2"})))?;
-    // Without a revision: whatever is there is replaced.
+    // An update without a `resourceVersion` is unconditional.
     let data = json!({"three": "3"});
     maps.send("PUT", "settings", map(&data))?;
     let read = maps.get("settings")?;

@@ -1,4 +1,4 @@
-//! Lists in pages, and lists and watches of custom resources by their fields.
+//! Conformance cases for paginated lists, and for field selectors on custom resources.
 
 use std::collections::BTreeSet;
 
@@ -37,7 +37,7 @@ fn numbered(number: usize) -> String {
 fn templates<'a>(scene: &'a CaseContext) -> Result<Objects<'a>> {
     let templates = scene.core("PodTemplate");
     let template = json!({"spec": {"containers": [{"name": "main", "image": scene.image}]}});
-    // The order of a list is that of names, not of writes.
+    // Create in reverse, to check that lists are ordered by name and not by creation.
     for number in (0..COUNT).rev() {
         templates.create(json!({"metadata": {"name": numbered(number)}, "template": template}))?;
     }
@@ -48,7 +48,8 @@ fn page(templates: &Objects, limit: usize, token: &str) -> Result<Value> {
     templates.get(&format!("?continue={}&limit={limit}", escaped(token)))
 }
 
-/// Reads on from a token behind which `seen` objects lie. Answers the one revision of all pages.
+/// Reads the remaining pages from a continue token that follows `seen` objects. Returns the revision that all pages
+/// share.
 fn read_remaining_pages(
     templates: &Objects,
     limit: usize,
@@ -115,7 +116,7 @@ fn pages_after_compaction(scene: &CaseContext) -> Result<()> {
     Ok(())
 }
 
-/// v1, which is stored, has `hostPort`; v2 has `host` and `port`.
+/// Converts between the storage version v1, which has `hostPort`, and v2, which has `host` and `port`.
 fn conversion_response(review: &Value) -> Value {
     let version = &review["desiredAPIVersion"];
     let convert = |object: &Value| {
@@ -186,7 +187,7 @@ fn by_fields(scene: &CaseContext) -> Result<()> {
         let wanted: Vec<Value> = names.iter().map(|name| named(name)).collect();
         expect_fields(&objects.get(query)?["items"], &json!(wanted)).context(query.clone())?;
     }
-    // One is deleted, and one is no longer selected: to watches that is the same.
+    // One object is deleted and one stops matching the selector. Watches see both as deletions.
     v2.send(
         "DELETE",
         &views[1].1,

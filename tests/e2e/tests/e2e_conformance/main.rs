@@ -1,8 +1,9 @@
-//! What Kubernetes 1.36 requires of a conformant cluster beyond 1.28: a case for each test of its conformance suite that is new
-//! since then, and for older ones that are known to ask for something else now, under that test's title.
+//! Kubernetes conformance requirements added between 1.28 and 1.36. There is one case, under the upstream title, for
+//! each test that is new since 1.28 or is known to have changed.
 //!
-//! Requests are sent as Go's clients send them: as protobuf for the kinds that they know, else as JSON. All cases share one
-//! cluster and run at once, each in a namespace of its own. `TRIREME_CASES=text` runs those whose titles contain the text.
+//! Requests are encoded as client-go does: protobuf for built-in kinds and JSON otherwise. All cases share one cluster
+//! and run concurrently, each in its own namespace. `TRIREME_CASES=text` runs only the cases whose titles contain the
+//! text.
 
 mod accounts;
 mod context;
@@ -32,15 +33,15 @@ use context::CaseContext;
 use wire::Wire;
 
 const TIMEOUT: Duration = Duration::from_secs(180);
-/// Most of them wait most of the time; more would take the processors from the nodes' heartbeats.
+/// Number of concurrent cases. They mostly wait, but more would starve node heartbeats of CPU.
 const CONCURRENCY: usize = 16;
 
-/// A title, and what holds its behaviour.
+/// The upstream title of a case and the function that tests it.
 type Case = (&'static str, fn(&CaseContext) -> Result<()>);
 
 #[test]
 fn conformance_since_1_28() -> Result<()> {
-    // Those that wait longest begin first.
+    // Start the slowest cases first.
     let areas = [
         jobs::CASES,
         resizes::CASES,
@@ -106,7 +107,7 @@ fn run(cases: &[Case], environment: &[(&str, &str)]) -> Result<()> {
             .delete(&scene.namespace)
             .map(drop)
             .or_else(|error| {
-                // It may have been what the case was about.
+                // The case may have deleted the namespace itself.
                 scene
                     .global("v1", "Namespace")
                     .expect_not_found(&scene.namespace)

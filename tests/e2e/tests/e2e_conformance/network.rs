@@ -1,4 +1,4 @@
-//! What the API holds of Services: their status, Endpoints and EndpointSlices, and the objects that stand for their addresses.
+//! Conformance cases for the Service APIs: status, Endpoints, EndpointSlices, ServiceCIDR and IPAddress.
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
@@ -66,10 +66,11 @@ pub fn service(scene: &CaseContext, name: &str, spec: Value) -> Result<Value> {
         .create(json!({"metadata": {"name": name}, "spec": spec}))
 }
 
-/// A Service's name, and the pods and ports that it must lead to.
+/// A Service name and the pods and ports that it must route to.
 type ServiceTargets = (&'static str, Vec<(Value, u16)>);
 
-/// Two pods that give one name to different ports, a Service that has a number, and one that has the name.
+/// Creates two pods that use the same name for different ports, one Service with a numeric target port, and one with
+/// the named port.
 fn numbered_and_named(scene: &CaseContext) -> Result<[ServiceTargets; 2]> {
     let pods = [
         ("one", json!([{"name": "web", "containerPort": 3000}])),
@@ -102,7 +103,8 @@ fn numbered_and_named(scene: &CaseContext) -> Result<[ServiceTargets; 2]> {
     ])
 }
 
-/// There is one part for each pod and no other: `part` makes its fields of the pod's address and reference.
+/// Checks that `parts` has exactly one entry per target. `part` builds the expected fields from the pod's IP and object
+/// reference.
 fn has_parts(
     parts: &Value,
     targets: &[(Value, u16)],
@@ -197,7 +199,7 @@ fn endpoints_without_pods(scene: &CaseContext) -> Result<()> {
     scene.core("Endpoints").wait_for_deletion("empty")
 }
 
-/// Of no Service, so nothing is ever sent to their addresses.
+/// Tests manually managed Endpoints. They have no Service, so no traffic is sent to their addresses.
 fn manual_endpoints(scene: &CaseContext) -> Result<()> {
     let (endpoints, selector) = (scene.core("Endpoints"), "kept=by-hand");
     let subsets = |address: &str, name: &str, port: u16| json!({"subsets": [{"addresses": [{"ip": address}], "ports": [{"name": name, "port": port}]}]});
@@ -217,7 +219,8 @@ fn manual_endpoints(scene: &CaseContext) -> Result<()> {
     endpoints.expect_not_found("own")
 }
 
-/// Of a load balancer that is somebody else's. A condition of a Service may lack its time.
+/// Tests the status of a Service with a third-party load balancer class. Service conditions may omit the transition
+/// time.
 fn status(scene: &CaseContext) -> Result<()> {
     let services = scene.core("Service");
     let mut watch = services.watch_from_list("")?;
@@ -234,7 +237,7 @@ fn status(scene: &CaseContext) -> Result<()> {
     let own = json!({"status": {"conditions": [{"type": "Reviewed", "status": "True", "reason": "Said", "message": "by a client"}]}});
     services.set("balanced/status", &own)?;
     expect_event(&mut watch, "MODIFIED", &with(address, own))?;
-    // As Go writes a Service that has nothing but a label.
+    // This is how Go serializes a Service that has only a label.
     let label = json!({"metadata": {"labels": {"stage": "patched"}}, "spec": {}, "status": {"loadBalancer": {}}});
     services.patch_and_verify(&created, "", STRATEGIC, &label)?;
     expect_event(&mut watch, "MODIFIED", &label)?;
@@ -283,7 +286,7 @@ fn service_cidrs(scene: &CaseContext) -> Result<()> {
     expect_event(&mut ranges.watch("?")?, "ADDED", &own).map(drop)
 }
 
-/// Neither is an address that a Service could have.
+/// Tests IPAddress objects, using addresses that no Service could be allocated.
 fn addresses(scene: &CaseContext) -> Result<()> {
     let addresses = scene.global("networking.k8s.io/v1", "IPAddress");
     let parent = json!({"group": "example", "resource": "things", "namespace": "elsewhere", "name": "thing"});

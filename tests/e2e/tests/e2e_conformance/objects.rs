@@ -1,4 +1,4 @@
-//! The objects of one kind, as Go's typed and dynamic clients ask for them; and what is required of answers.
+//! A client for one kind that behaves like client-go's typed and dynamic clients, and assertions on its responses.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,7 @@ pub const STRATEGIC: &str = "application/strategic-merge-patch+json";
 pub const JSON_PATCH: &str = "application/json-patch+json";
 pub const APPLY: &str = "application/apply-patch+yaml";
 
-/// Between looks; a dozen cases look at once.
+/// Poll interval, moderate because many cases poll concurrently.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Clone)]
@@ -22,12 +22,12 @@ pub struct Objects<'a> {
     pub api_version: String,
     pub kind: &'a str,
     pub namespace: Option<&'a str>,
-    /// What bodies are sent as, and what is asked for first.
+    /// Encoding of request bodies, and the preferred encoding of responses.
     pub media_type: &'static str,
 }
 
 impl<'a> Objects<'a> {
-    /// The same by the client that knows no types.
+    /// Returns a copy that uses JSON, like the dynamic client.
     pub fn dynamic(&self) -> Objects<'a> {
         Objects {
             media_type: JSON,
@@ -35,7 +35,7 @@ impl<'a> Objects<'a> {
         }
     }
 
-    /// The same of all namespaces.
+    /// Returns a copy that spans all namespaces.
     pub fn all_namespaces(&self) -> Objects<'a> {
         Objects {
             namespace: None,
@@ -53,7 +53,7 @@ impl<'a> Objects<'a> {
         }
     }
 
-    /// `rest` is a name, perhaps with a subresource and a query, or a query alone, or nothing.
+    /// Returns the request path. `rest` is a name with an optional subresource and query, only a query, or empty.
     pub fn path(&self, rest: &str) -> String {
         let root = if self.api_version == "v1" {
             "api"
@@ -85,7 +85,7 @@ impl<'a> Objects<'a> {
         self.wire.request(&line, self.accept(), body)
     }
 
-    /// Sends an object, which is of this kind unless it says otherwise.
+    /// Sends an object, filling in `apiVersion` and `kind` if it has no kind.
     pub fn send(&self, method: &str, rest: &str, mut object: Value) -> Result<Value> {
         if object["kind"].is_null() {
             object["apiVersion"] = self.api_version.as_str().into();
@@ -123,7 +123,7 @@ impl<'a> Objects<'a> {
         self.request("PATCH", rest, Some((media_type, patch)))
     }
 
-    /// A patch that shows in its answer, whose revision is later than that of `before`.
+    /// Patches an object, and checks that the response contains the patch and has a newer revision than `before`.
     pub fn patch_and_verify(
         &self,
         before: &Value,
@@ -140,7 +140,7 @@ impl<'a> Objects<'a> {
         Ok(after)
     }
 
-    /// Reads, changes and writes back, anew while others come between. `rest` is a name, perhaps with a subresource.
+    /// Performs a read-modify-write, retrying on conflict. `rest` is a name with an optional subresource.
     pub fn update(&self, rest: &str, change: &dyn Fn(&mut Value)) -> Result<Value> {
         let begin = Instant::now();
         loop {
@@ -153,14 +153,14 @@ impl<'a> Objects<'a> {
         }
     }
 
-    /// An update that sets these fields, which then show in its answer.
+    /// Sets `fields` by update and checks that the response contains them.
     pub fn set(&self, rest: &str, fields: &Value) -> Result<Value> {
         let after = self.update(rest, &|object| merge(object, fields))?;
         expect_fields(&after, fields)?;
         Ok(after)
     }
 
-    /// Of one object by its name, or of a collection by a query.
+    /// Deletes one object by name, or a collection by query.
     pub fn delete(&self, rest: &str) -> Result<Value> {
         let version = if self.media_type == JSON {
             "v1"
@@ -184,7 +184,7 @@ impl<'a> Objects<'a> {
         })
     }
 
-    /// The object, once it passes.
+    /// Waits until the object passes the check, and returns it.
     pub fn wait_for(&self, name: &str, passes: &dyn Fn(&Value) -> Result<()>) -> Result<Value> {
         until(&format!("{} {name}", self.kind), &|| {
             let object = self.get(name)?;
@@ -197,14 +197,15 @@ impl<'a> Objects<'a> {
         self.wire.open_stream(&path, self.accept())
     }
 
-    /// A watch of what happens after a list.
+    /// Lists, and then watches from the list's revision.
     pub fn watch_from_list(&self, selector: &str) -> Result<StreamingResponse> {
         let query = labelled(selector);
         let after = revision(&self.get(&query)?)?;
         self.watch(&format!("{query}&resourceVersion={after}"))
     }
 
-    /// A watch as informers begin it, with what there is and a bookmark behind that. There must be nothing yet.
+    /// Starts a streaming list (`sendInitialEvents`) as informers do. No object may match yet, so the first event must
+    /// be the bookmark.
     pub fn streaming_list(&self, query: &str) -> Result<StreamingResponse> {
         let mut watch = self.watch(&format!(
             "{query}&allowWatchBookmarks=true&resourceVersionMatch=NotOlderThan&sendInitialEvents=true&timeout=7m0s&timeoutSeconds=420"
@@ -227,7 +228,7 @@ pub fn labelled(selector: &str) -> String {
     format!("?labelSelector={}", escaped(selector))
 }
 
-/// The next event that is no bookmark.
+/// Returns the next event that is not a bookmark.
 pub fn next(watch: &mut StreamingResponse) -> Result<(String, Value)> {
     loop {
         let (type_, object) = watch.event().context("failed to read a watch event")?;
@@ -237,7 +238,7 @@ pub fn next(watch: &mut StreamingResponse) -> Result<(String, Value)> {
     }
 }
 
-/// Follows a watch to an event of this type with these fields. Nothing but changes may come before it.
+/// Reads a watch until an event of this type with these fields. Only `MODIFIED` events may precede it.
 pub fn expect_event(
     watch: &mut StreamingResponse,
     expected: &str,
@@ -266,7 +267,7 @@ fn code(error: &anyhow::Error) -> Option<u16> {
         .map(|refusal| refusal.code)
 }
 
-/// The Status of a request that had to fail so.
+/// Checks that a request failed with this code and reason, and returns its `Status`.
 pub fn expect_error(outcome: Result<Value>, expected: u16, reason: &str) -> Result<Value> {
     let error = match outcome {
         Ok(response) => bail!("expected {expected} {reason}, got {response}"),
@@ -278,7 +279,8 @@ pub fn expect_error(outcome: Result<Value>, expected: u16, reason: &str) -> Resu
     }
 }
 
-/// Requires the fields of `wanted`; others may be there. Lists have as many items, and `null` is what must be absent.
+/// Checks that `actual` contains the fields of `expected`. Lists must have the same length, and `null` means that the
+/// field must be absent.
 pub fn expect_fields(actual: &Value, expected: &Value) -> Result<()> {
     fn is_subset(actual: &Value, expected: &Value) -> bool {
         match (actual, expected) {
@@ -300,7 +302,7 @@ pub fn expect_fields(actual: &Value, expected: &Value) -> Result<()> {
     Ok(())
 }
 
-/// The first item of a list that has these fields.
+/// Returns the first list item that contains the given fields.
 pub fn find_item<'a>(list: &'a Value, expected: &Value) -> Result<&'a Value> {
     let actual = items(list)
         .iter()
@@ -352,7 +354,8 @@ pub fn name(object: &Value) -> &str {
     text(&object["metadata"]["name"])
 }
 
-/// Clients may compare revisions, so each is a number above zero, written in its shortest way.
+/// Returns an object's `resourceVersion`. Clients may compare revisions, so it must be a positive decimal without
+/// leading zeros.
 pub fn revision(object: &Value) -> Result<u128> {
     let written = text(&object["metadata"]["resourceVersion"]);
     let number = written

@@ -1,4 +1,5 @@
-//! The kinds that configure the API itself, through every verb: those of fairness, and policies with their bindings.
+//! Conformance cases that run every verb on the API Priority and Fairness kinds and on admission policies and their
+//! bindings.
 
 use anyhow::Result;
 use serde_json::{Value, json};
@@ -38,8 +39,8 @@ pub const CASES: &[Case] = &[
 
 const FLOWCONTROL: &str = "flowcontrol.apiserver.k8s.io/v1";
 
-/// `specs` are what three objects are made with, what a patch changes in one of them, and what an update does. `more` is done to
-/// that one before all are deleted.
+/// Runs the API operations on three objects. `specs` holds the initial spec, a patch and an update for one of them.
+/// `more` runs on that object before all are deleted.
 fn run_operations(
     scene: &CaseContext,
     objects: &Objects,
@@ -76,7 +77,7 @@ fn no_status(_: &Objects, _: &Value) -> Result<()> {
     Ok(())
 }
 
-/// The status is read, and given conditions of a client's own, with `fields`, by a patch and by an update.
+/// Reads the status subresource, then adds custom conditions with `fields` by patch and by update.
 fn status(objects: &Objects, created: &Value, fields: &Value) -> Result<()> {
     crate::discovery::expect_in_discovery(objects, &["/status"])?;
     let path = format!("{}/status", name(created));

@@ -1,4 +1,5 @@
-//! Pods: their generations, their environment, images as volumes, and how they are made to go.
+//! Conformance cases for pods: generations, environment variables, image volumes, preemption and namespace deletion
+//! order.
 
 use anyhow::{Result, ensure};
 use base64::Engine;
@@ -64,7 +65,7 @@ fn expect_generation(scene: &CaseContext, generation: u32) -> Result<()> {
 fn generations(scene: &CaseContext) -> Result<()> {
     let first = json!({"spec": {"initContainers": [{"name": "first", "image": scene.image}]}});
     scene.start(with(scene.pod("counted", json!({})), first))?;
-    // In the place of those that admission has added.
+    // These replace the default tolerations that admission added.
     let tolerations =
         json!([{"key": "paint", "operator": "Equal", "value": "wet", "effect": "NoSchedule"}]);
     let changes: [(u32, &dyn Fn(&mut Value)); 7] = [
@@ -99,7 +100,7 @@ fn many_generations(scene: &CaseContext) -> Result<()> {
 }
 
 fn last_generation(scene: &CaseContext) -> Result<()> {
-    // It does not heed the request to end, so it is there to be read.
+    // The container ignores SIGTERM, so the terminating pod can still be read.
     let pod = scene.pod("counted", json!({"command": ["sleep", "100000"]}));
     scene.start(with(pod, json!({"metadata": {"generation": 100}})))?;
     expect_generation(scene, 1)?;
@@ -153,7 +154,7 @@ fn pods_are_deleted_first(scene: &CaseContext) -> Result<()> {
     namespaces.wait_for_deletion(&scene.namespace)
 }
 
-/// Two pods want the one piece of something that a node has.
+/// Tests preemption with two pods that compete for a node's single unit of an extended resource.
 fn preempted(scene: &CaseContext) -> Result<()> {
     let resource = json!({"example.com/piece": "1"});
     let offer = json!({"status": {"capacity": resource, "allocatable": resource}});
@@ -181,7 +182,7 @@ fn preempted(scene: &CaseContext) -> Result<()> {
     let mut watch = pods.watch("?fieldSelector=metadata.name%3Dlow")?;
     expect_event(&mut watch, "ADDED", &json!({}))?;
     pods.create(pod("high", 1000)?)?;
-    // From the moment that it is to go until it has ended.
+    // The condition must be present from the start of deletion until the pod terminates.
     let disruption =
         json!({"type": "DisruptionTarget", "status": "True", "reason": "PreemptionByScheduler"});
     loop {
@@ -228,7 +229,7 @@ fn host_addresses(scene: &CaseContext) -> Result<()> {
     })
 }
 
-/// Names of variables may have every printable character but `=`.
+/// Tests that environment variable names may contain any printable character except `=`.
 fn prefixes(
     scene: &CaseContext,
     kind: &str,

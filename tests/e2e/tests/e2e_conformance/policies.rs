@@ -1,4 +1,4 @@
-//! Admission by expressions: Deployments are refused and changed.
+//! Conformance cases for CEL admission policies that validate and mutate Deployments.
 
 use anyhow::Result;
 use serde_json::{Value, json};
@@ -45,7 +45,7 @@ pub fn set_replicas_mutation(count: u32) -> Value {
     mutation(&format!("Object{{spec: Object.spec{{replicas: {count}}}}}"))
 }
 
-/// Puts a policy in force for the Deployments of the case's namespace.
+/// Creates a policy and a binding for the Deployments in the case's namespace.
 fn create_policy(scene: &CaseContext, kind: &str, policy: Value, binding: Value) -> Result<()> {
     let (name, here) = (
         format!("{}.example.com", scene.namespace),
@@ -66,7 +66,8 @@ fn create_policy(scene: &CaseContext, kind: &str, policy: Value, binding: Value)
         .map(drop)
 }
 
-/// Makes a Deployment or a ReplicaSet, and deletes it at once. None of its pods takes room from other cases.
+/// Creates and immediately deletes a Deployment or ReplicaSet. A scheduling gate keeps its pods from using capacity
+/// that other cases need.
 fn attempt(scene: &CaseContext, kind: &str, replicas: u32) -> Result<Value> {
     let (objects, labels) = (scene.local("apps/v1", kind), json!({"app": kind}));
     let pod = json!({"schedulingGates": [{"name": "example.com/never"}], "containers": [{"name": "main", "image": scene.image}]});
@@ -76,7 +77,7 @@ fn attempt(scene: &CaseContext, kind: &str, replicas: u32) -> Result<Value> {
     Ok(created)
 }
 
-/// One replica is too few for the policy, and `enough` are.
+/// Checks that the policy rejects one replica and accepts `enough` replicas.
 fn check_validation(scene: &CaseContext, policy: Value, enough: u32) -> Result<()> {
     create_policy(
         scene,
@@ -91,7 +92,7 @@ fn check_validation(scene: &CaseContext, policy: Value, enough: u32) -> Result<(
     attempt(scene, "ReplicaSet", 1).map(drop)
 }
 
-/// The message adds a number to a text, which fails; the refusal stands.
+/// The message expression fails because it adds a number to a string. The request must still be denied.
 fn validated(scene: &CaseContext) -> Result<()> {
     let validations = json!([
         {"expression": "object.spec.replicas > 1", "messageExpression": "'too few: ' + object.spec.replicas"},
@@ -115,7 +116,7 @@ fn mutated(scene: &CaseContext, mutation: Value, expected: &Value) -> Result<()>
         json!({"reinvocationPolicy": "Never", "mutations": [mutation]}),
         json!({}),
     )?;
-    // A refusal is final; only a policy that is not in force yet is waited for.
+    // A rejection fails the case immediately. Only wait for a policy that has not taken effect yet.
     until(
         "the policy takes effect",
         &|| match attempt(scene, "Deployment", 1) {

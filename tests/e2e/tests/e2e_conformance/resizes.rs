@@ -1,4 +1,4 @@
-//! Pods that get more or less while they run: what their status says, and what their containers find in their cgroups.
+//! Conformance cases for in-place pod resize. Checks the pod status and the cgroup values that the containers see.
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
@@ -36,15 +36,15 @@ pub const CASES: &[Case] = &[
 ];
 
 const POD: &str = "sized";
-/// Prints the version of cgroups, the limit of memory, the quota and the weight, each on a line. Any mount of version 2 is taken
-/// to mean that there is no other.
+/// Script that prints the cgroup version, memory limit, CPU quota and CPU weight, one per line. Any cgroup2 mount is
+/// taken to mean a pure v2 hierarchy.
 const READ_CGROUPS: &str = "cd /sys/fs/cgroup; if busybox mount -t cgroup2 | busybox grep -q /sys/fs/cgroup; then echo 2; cat memory.max cpu.max cpu.weight; \
     else echo 1; cat memory/memory.limit_in_bytes cpu/cpu.cfs_quota_us cpu/cpu.shares; fi";
 
-/// Thousandths of a processor and MiB; 0 is not to say.
+/// CPU in millicores and memory in MiB. Zero means unset.
 type Amounts = (u64, u64);
 
-/// What a container requests, and what it is limited to.
+/// A container's requests and limits.
 #[derive(Clone, Copy)]
 struct Size(Amounts, Amounts);
 
@@ -64,20 +64,20 @@ impl Size {
         resources
     }
 
-    /// Whether [`READ_CGROUPS`] has printed this size.
+    /// Checks that the output of [`READ_CGROUPS`] matches this size.
     fn expect_cgroup_values(self, printed: &str) -> Result<()> {
         let lines: Vec<&str> = printed.lines().collect();
         let [version, memory, quota, weight] = lines[..] else {
             anyhow::bail!("unexpected cgroup output: {printed}");
         };
         let Size((requested, _), (cpu, mebibytes)) = self;
-        // The kernel's least quota is a millisecond, and its least share 2.
+        // The kernel's minimum quota is 1 ms, and its minimum share is 2.
         let quota_us = (cpu > 0).then(|| (cpu * 100).max(1000).to_string());
         let shares = (requested * 1024 / 1000).max(2);
         let agrees = if version == "1" {
             quota == quota_us.as_deref().unwrap_or("-1") && weight == shares.to_string()
         } else {
-            // Runtimes have two ways from shares to weights.
+            // Runtimes use one of two formulas to convert shares to weights.
             let log = (shares as f64).log2();
             let curved = 10_f64
                 .powf((log * log + 125.0 * log) / 612.0 - 7.0 / 34.0)
@@ -102,7 +102,7 @@ fn container_name(index: usize) -> String {
     format!("c{}", index + 1)
 }
 
-/// Starts the pod, as the strictest standard of security wants it.
+/// Starts the pod with a security context that meets the restricted Pod Security Standard.
 fn start(scene: &CaseContext, sizes: &[Size]) -> Result<Value> {
     let container = |(index, size): (usize, &Size)| {
         let security =
@@ -126,7 +126,7 @@ fn start(scene: &CaseContext, sizes: &[Size]) -> Result<Value> {
     Ok(pod)
 }
 
-/// Containers, or their statuses, have these sizes and nothing else.
+/// Checks that the containers, or their statuses, have exactly these resources.
 fn expect_resources(containers: &Value, sizes: &[Size]) -> Result<()> {
     let found: Vec<Value> = items(containers)
         .iter()
@@ -151,7 +151,7 @@ fn check_cgroups(scene: &CaseContext, sizes: &[Size]) -> Result<()> {
     Ok(())
 }
 
-/// The statuses of the containers have these sizes, as what the node has set aside and as what is in force.
+/// Checks that the container statuses report these sizes as both allocated and applied.
 fn check_statuses(pod: &Value, sizes: &[Size]) -> Result<()> {
     let statuses = &pod["status"]["containerStatuses"];
     expect_resources(statuses, sizes)?;
@@ -165,8 +165,8 @@ fn check_statuses(pod: &Value, sizes: &[Size]) -> Result<()> {
     Ok(())
 }
 
-/// Clients take a change for done in the first moment in which its generation is observed and no condition speaks of it.
-/// So it must be done then, and nothing restarted for it.
+/// Waits for a resize to be applied. Clients consider it complete as soon as its generation is observed and no resize
+/// condition is set, so it must be complete by then, without a restart.
 fn wait_for_resize(scene: &CaseContext, changed: &Value, sizes: &[Size]) -> Result<()> {
     expect_resources(&changed["spec"]["containers"], sizes)?;
     let mut watch = scene
@@ -198,7 +198,7 @@ fn resize(scene: &CaseContext, sizes: &[Size]) -> Result<()> {
     wait_for_resize(scene, &patched, sizes)
 }
 
-/// Starts with the first sizes, and goes through the others.
+/// Starts a pod with the first sizes and resizes it through the others.
 fn resize_through(scene: &CaseContext, steps: &[&[Size]]) -> Result<()> {
     start(scene, steps[0])?;
     for (number, sizes) in steps.iter().enumerate().skip(1) {
@@ -225,7 +225,7 @@ fn various(scene: &CaseContext) -> Result<()> {
     resize_through(scene, &[&first, &then])
 }
 
-/// The kernel cannot tell these apart; the status must.
+/// These sizes map to the same cgroup values, but the status must distinguish them.
 fn equivalents(scene: &CaseContext) -> Result<()> {
     let first = [Size((2, 0), (10, 0))];
     resize_through(scene, &[&first, &[Size((1, 0), (5, 0))], &first])

@@ -1,4 +1,4 @@
-//! The kinds of storage, for drivers that are not there.
+//! Conformance cases for the storage kinds, with nonexistent CSI drivers.
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
@@ -64,13 +64,13 @@ fn classes(scene: &CaseContext, kind: &str, fields: Value) -> Result<()> {
     run_lifecycle(&scene.global(STORAGE, kind), &class, STRATEGIC)
 }
 
-/// No nodes have their names.
+/// Tests CSINode objects whose names match no node.
 fn csi_nodes(scene: &CaseContext) -> Result<()> {
     let node = |name: &str| json!({"metadata": {"name": format!("{}-{name}", scene.namespace)}, "spec": {}});
     run_lifecycle(&scene.global(STORAGE, "CSINode"), &node, STRATEGIC)
 }
 
-/// Of a volume that is not there, and with a uid of its maker's.
+/// Returns a VolumeAttachment for a nonexistent volume, with a client-supplied UID.
 fn attachment(scene: &CaseContext, name: &str) -> Value {
     let name = format!("{}-{name}", scene.namespace);
     json!({"metadata": {"name": name, "uid": name}, "status": {"attached": false},
@@ -104,7 +104,7 @@ fn attachment_status(scene: &CaseContext) -> Result<()> {
     remove(&attachments, name(&created), &selector)
 }
 
-/// A claim and a volume that fit each other, in the order in which they can be deleted.
+/// Creates a matching claim and volume, and returns them in deletion order.
 fn pair<'a>(scene: &'a CaseContext) -> Result<[(Objects<'a>, Value); 2]> {
     let (volumes, claims) = (
         scene.global("v1", "PersistentVolume"),

@@ -1,4 +1,4 @@
-//! Connections and datagrams from a pod through Services, and the slices that they go by.
+//! Conformance cases for TCP and UDP traffic from a pod through Services, and for the EndpointSlices that route it.
 
 use std::collections::BTreeSet;
 use std::net::UdpSocket;
@@ -47,12 +47,12 @@ pub const CASES: &[Case] = &[
     ),
 ];
 
-/// So many answers of one pod out of three are no accident.
+/// Number of consecutive responses from one of three pods that rules out chance.
 const CONSECUTIVE_REQUESTS: usize = 16;
-/// After this a datagram counts as lost; where that is wrong, the next look shows it.
+/// Time after which a datagram counts as lost. A false loss is corrected by the next poll.
 const DATAGRAM_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Answers HTTP at these ports with its name and the port.
+/// Returns a pod that serves its name and the port number over HTTP on each port.
 fn server(scene: &CaseContext, name: &str, ports: &[u16]) -> Value {
     let serve = |port| {
         format!(
@@ -63,7 +63,7 @@ fn server(scene: &CaseContext, name: &str, ports: &[u16]) -> Value {
     scene.pod(name, json!({"command": ["/bin/sh", "-c", script]}))
 }
 
-/// What the pod `client` is answered at a port of a Service.
+/// Returns the response that the pod `client` gets from a Service port.
 fn fetch(scene: &CaseContext, service: &Value, port: u16) -> Result<String> {
     let address = text(&service["spec"]["clusterIP"]);
     let script = format!("echo -e 'GET / HTTP/1.0\\r\\n\\r' | nc -w 2 {address} {port}");
@@ -79,7 +79,8 @@ fn expect_response(scene: &CaseContext, service: &Value, port: u16, expected: &s
     })
 }
 
-/// The Service's ports 80 and 81 lead to these pods and ports, each by a slice of its own.
+/// Checks that Service ports 80 and 81 route to these pods and ports, each through its own manually created
+/// EndpointSlice.
 fn manual_slices(scene: &CaseContext, targets: [(&str, u16); 2]) -> Result<()> {
     let ports = [("first", 80), ("second", 81)];
     let spec = json!({"ports": ports.map(|(name, port)| json!({"name": name, "port": port, "protocol": "TCP"}))});
@@ -107,7 +108,7 @@ fn manual_slices(scene: &CaseContext, targets: [(&str, u16); 2]) -> Result<()> {
     )
 }
 
-/// A socket in the network of a pod: busybox has no program for datagrams.
+/// Opens a UDP socket in a pod's network namespace, because this busybox has no UDP client.
 fn socket_in(pod: &Value, port: u16) -> Result<UdpSocket> {
     let id = text(&pod["status"]["containerStatuses"][0]["containerID"]);
     let id = id
@@ -144,7 +145,7 @@ fn both_protocols(scene: &CaseContext) -> Result<()> {
     ))?;
     expect_endpoints(scene, "both", &["tcp TCP one:80", "udp UDP one:80"])?;
     let (listener, client) = (socket_in(&pod, 80)?, scene.ready("client")?);
-    // From a new port each time, as a new program would send it.
+    // Use a new source port each time, as a new client process would.
     let datagram = || -> Result<bool> {
         let socket = socket_in(&client, 0)?;
         socket.send_to(b"there", (text(&service["spec"]["clusterIP"]), 80))?;
@@ -173,7 +174,8 @@ fn both_protocols(scene: &CaseContext) -> Result<()> {
     Ok(())
 }
 
-/// Waits until a Service has slices, which hold these and no others: the name of a port, its protocol, and pod and port behind it.
+/// Waits until a Service's EndpointSlices contain exactly these entries. Each is the port name, the protocol and
+/// `pod:port`.
 fn expect_endpoints(scene: &CaseContext, service: &str, expected: &[&str]) -> Result<()> {
     until(&format!("{service} routes to {expected:?}"), &|| {
         let slices = slices(scene).list(&of_service(service))?;
@@ -203,8 +205,8 @@ fn expect_endpoints(scene: &CaseContext, service: &str, expected: &[&str]) -> Re
     })
 }
 
-/// Two pods come one after the other, and go in the same order. Each has a name, a name for its port and that port, the Service's
-/// port that leads to it, and its line for [`expect_endpoints`].
+/// Adds two pods one at a time and removes them in the same order. Each tuple has the pod name, port name, container
+/// port, Service port and the entry for [`expect_endpoints`].
 fn add_and_remove_pods(
     scene: &CaseContext,
     ports: Value,
@@ -247,7 +249,7 @@ fn one_port(scene: &CaseContext) -> Result<()> {
     )
 }
 
-/// Each pod has only one of the ports that the Service names.
+/// Tests named target ports, where each pod has only one of them.
 fn named_ports(scene: &CaseContext) -> Result<()> {
     let ports = json!([{"name": "a", "port": 80, "targetPort": "left"}, {"name": "b", "port": 81, "targetPort": "right"}]);
     add_and_remove_pods(
@@ -260,7 +262,7 @@ fn named_ports(scene: &CaseContext) -> Result<()> {
     )
 }
 
-/// A Service with affinity before a Deployment of three goes through these settings.
+/// Applies each session affinity setting to a Service in front of three replicas, and checks its effect.
 fn affinity(scene: &CaseContext, type_: &str, settings: &[&str]) -> Result<()> {
     let labels = json!({"serves": "it"});
     let spec = json!({"type": type_, "sessionAffinity": "ClientIP", "selector": labels, "ports": [{"port": 80}]});

@@ -1,4 +1,4 @@
-//! Webhooks that are asked only where their conditions hold.
+//! Conformance cases for admission webhook match conditions.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -42,14 +42,15 @@ pub const CASES: &[Case] = &[
 const MUTATING: &str = "MutatingWebhookConfiguration";
 const VALIDATING: &str = "ValidatingWebhookConfiguration";
 
-/// A server of the test behind the Service `hook`, where the cluster's machines reach the one that they are all on.
+/// A webhook server in the test process, behind the Service `hook`. It listens on the bridge address that all machines
+/// can reach.
 pub struct Webhook {
-    /// How a configuration names it.
+    /// The `clientConfig` for a webhook configuration.
     pub client: Value,
 }
 
 impl Webhook {
-    /// Answers the request of each review with the response that `respond` makes of it, until the test's process ends.
+    /// Starts a server that passes each review's request to `respond`. It runs until the test process exits.
     pub fn start(scene: &CaseContext, respond: fn(&Value) -> Value) -> Result<Webhook> {
         let address = &scene.cluster.state()?["gateway"];
         let listener = TcpListener::bind((text(address), 0))?;
@@ -131,7 +132,7 @@ fn handle_review(
     Ok(stream.flush()?)
 }
 
-/// For the new ConfigMaps of the case's namespace.
+/// Returns a webhook configuration that matches ConfigMap creation in the case's namespace.
 fn configuration(scene: &CaseContext, client: &Value, conditions: &Value) -> Value {
     let rule = json!({"operations": ["CREATE"], "apiGroups": [""], "apiVersions": ["v1"], "resources": ["configmaps"]});
     json!({"metadata": {"name": scene.namespace}, "webhooks": [{"name": "maps.example.com", "rules": [rule], "clientConfig": client,

@@ -1,5 +1,5 @@
-//! The connection to a server as Go's client uses it: kept open, with bodies as protobuf or JSON, watches, and commands in
-//! containers over a WebSocket.
+//! An API server connection that behaves like client-go: keep-alive, protobuf or JSON bodies, watches, and exec over
+//! WebSocket.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -19,7 +19,7 @@ use crate::TIMEOUT;
 pub const JSON: &str = "application/json";
 pub const PROTOBUF: &str = protobuf::MEDIA_TYPE;
 
-/// A server closes connections that say nothing; this is far below its patience.
+/// Longest time that an idle connection is reused, well below the server's idle timeout.
 const MAX_IDLE_TIME: Duration = Duration::from_secs(1);
 
 type Stream = BufReader<StreamOwned<ClientConnection, TcpStream>>;
@@ -27,11 +27,11 @@ type Stream = BufReader<StreamOwned<ClientConnection, TcpStream>>;
 pub struct Wire {
     address: SocketAddr,
     config: Arc<ClientConfig>,
-    /// With the time of its last request.
+    /// The idle connection and the time of its last request.
     idle: Mutex<Option<(Stream, Instant)>>,
 }
 
-/// What a server said instead of doing it.
+/// An error response and its `Status` body.
 #[derive(Debug)]
 pub struct StatusError {
     pub code: u16,
@@ -46,13 +46,13 @@ impl std::fmt::Display for StatusError {
 
 impl std::error::Error for StatusError {}
 
-/// An answer whose head has been read; it reads as its body.
+/// A response whose headers have been read. Its `Read` implementation yields the body.
 pub struct StreamingResponse {
     code: u16,
     pub media_type: String,
     stream: Stream,
     chunked: bool,
-    /// Bytes until the end of the body, or of the chunk.
+    /// Bytes remaining in the body or the current chunk.
     remaining: usize,
 }
 
@@ -84,7 +84,8 @@ impl Wire {
         Ok(BufReader::new(StreamOwned::new(connection, socket)))
     }
 
-    /// `line` is method and path, `headers` are whole lines. A refusal is an error.
+    /// Sends a request and reads the response headers. `line` is the method and path, and `headers` are complete lines.
+    /// A status of 300 or above is an error.
     fn begin(
         &self,
         mut stream: Stream,
@@ -128,7 +129,7 @@ impl Wire {
         Ok(response)
     }
 
-    /// One request; answers the media type and the bytes that came.
+    /// Sends one request and returns the response's media type and body.
     pub fn bytes(
         &self,
         line: &str,
@@ -163,14 +164,15 @@ impl Wire {
         decode(&media_type, &bytes).with_context(|| line.to_owned())
     }
 
-    /// An answer that goes on, on a connection of its own.
+    /// Opens a streaming response on a dedicated connection.
     pub fn open_stream(&self, path: &str, accept: &str) -> Result<StreamingResponse> {
         let (line, headers) = (format!("GET {path}"), format!("accept: {accept}\r\n"));
         self.begin(self.connect()?, &line, &headers, &[])
             .context(line)
     }
 
-    /// What a command writes, which must end well. `path` is that of `exec`, with its query.
+    /// Runs a command in a container and returns its output. Fails unless it exits successfully. `path` is the `exec`
+    /// path with its query.
     pub fn exec(&self, path: &str) -> Result<String> {
         let headers = "connection: Upgrade\r\nupgrade: websocket\r\nsec-websocket-version: 13\r\n\
             sec-websocket-key: AAAAAAAAAAAAAAAAAAAAAA==\r\nsec-websocket-protocol: v5.channel.k8s.io\r\n";
@@ -191,7 +193,7 @@ impl Wire {
             };
             let mut frame = vec![0; length];
             stream.read_exact(&mut frame)?;
-            // The first byte of a binary frame names its channel: output, errors, and how it ended.
+            // The first byte of a binary frame is the channel: 1 for stdout, 2 for stderr, 3 for the exit status.
             match (operation & 0x0f, frame.split_first()) {
                 (2, Some((1 | 2, bytes))) => written.extend_from_slice(bytes),
                 (2, Some((3, status))) if !status.is_empty() => {
@@ -214,7 +216,7 @@ impl StreamingResponse {
         decode(&self.media_type, &bytes)
     }
 
-    /// The next event of a watch: its type and its object.
+    /// Returns the type and object of the next watch event.
     pub fn event(&mut self) -> Result<(String, Value)> {
         if !self.media_type.starts_with(PROTOBUF) {
             let mut events = serde_json::Deserializer::from_reader(self).into_iter();
@@ -264,7 +266,7 @@ fn decode(media_type: &str, bytes: &[u8]) -> Result<Value> {
     }
 }
 
-/// The bytes of the field that a message begins with, and what follows them.
+/// Splits a protobuf message into the bytes of its first field and the remainder.
 fn field(number: u8, message: &[u8]) -> Result<(&[u8], &[u8])> {
     let rest = message.strip_prefix(&[number << 3 | 2]);
     let rest = rest.with_context(|| format!("watch event lacks field {number}"))?;
@@ -289,7 +291,7 @@ fn read_trimmed_line(stream: &mut Stream) -> std::io::Result<String> {
     Ok(line)
 }
 
-/// A text as a value in a query.
+/// Percent-encodes a string for use as a query value.
 pub fn escaped(text: &str) -> String {
     let escape = |byte: u8| match byte.is_ascii_alphanumeric() {
         true => char::from(byte).to_string(),

@@ -1,4 +1,5 @@
-//! Volumes that begin with what a snapshot or another claim has. The test does what the snapshotter and the provisioner do.
+//! Volumes populated from a snapshot or cloned from another claim. The test acts as the external snapshotter and
+//! provisioner.
 
 use std::path::Path;
 
@@ -8,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::{Fixture, TIMEOUT};
 
-/// The snapshotter brings it, with a schema.
+/// The VolumeSnapshot CRD. The real snapshotter installs it with a full schema.
 const SNAPSHOT_CRD: &str = r#"
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
@@ -51,7 +52,8 @@ impl Fixture {
         self.check_data_source(node, "cloned", &claim, &original)
     }
 
-    /// A claim names its source by the older name, and its provisioner finds it by both.
+    /// Creates a claim with `dataSource`, checks that it also appears as `dataSourceRef`, and verifies the volume's
+    /// initial content.
     fn check_data_source(
         &self,
         node: &str,

@@ -1,8 +1,8 @@
-//! The standard's own example driver with all of its sidecars, installed by its own manifests.
+//! The upstream CSI hostpath driver with its sidecars, installed from its own manifests.
 //!
-//! They are no part of the repository. The folder `shared/csi` is beside the checkout, or where `TRIREME_CSI_SOURCES` says, and
-//! holds the programs in `bin`, called like their images, and the repositories with the manifests by their names. Where
-//! something is missing, the test says what.
+//! These files are not in the repository. They are read from `shared/csi` next to the checkout, or from
+//! `TRIREME_CSI_SOURCES`. That directory has the binaries in `bin`, named after their images, and the upstream
+//! repositories with the manifests. The test reports any missing file.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -23,7 +23,7 @@ const PROGRAMS: [&str; 8] = [
     "snapshot-controller",
     "livenessprobe",
 ];
-/// In the order in which people install them.
+/// Manifests, in installation order.
 const MANIFESTS: [&str; 12] = [
     "external-snapshotter/client/config/crd/snapshot.storage.k8s.io_volumesnapshotclasses.yaml",
     "external-snapshotter/client/config/crd/snapshot.storage.k8s.io_volumesnapshotcontents.yaml",
@@ -38,7 +38,7 @@ const MANIFESTS: [&str; 12] = [
     "csi-driver-host-path/deploy/kubernetes-latest/hostpath/csi-hostpath-plugin.yaml",
     "csi-driver-host-path/deploy/kubernetes-latest/hostpath/csi-hostpath-snapshotclass.yaml",
 ];
-/// A pod with a claim, and with a volume of its own.
+/// A pod with a claim and an inline ephemeral volume.
 const USER: &str = r#"
 apiVersion: storage.k8s.io/v1
 kind: StorageClass
@@ -76,7 +76,7 @@ spec:
   volumeSnapshotClassName: csi-hostpath-snapclass
   source: {persistentVolumeClaimName: csi-pvc}
 "#;
-/// Claims that begin with something, one that is a disk, and a pod with all of them.
+/// A restored claim, a cloned claim, a raw block claim, and a pod that uses all three.
 const COPIES: &str = r#"
 apiVersion: v1
 kind: PersistentVolumeClaim
@@ -121,10 +121,10 @@ spec:
     - {name: cloned, persistentVolumeClaim: {claimName: cloned}}
     - {name: raw, persistentVolumeClaim: {claimName: raw}}
 "#;
-/// Sidecars look once a minute where they were too early.
+/// Timeout for the sidecars, which retry only once a minute if they start too early.
 const SIDECAR_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// The folder with all of it, or a line that says what is not shown without it.
+/// Returns the source directory. If a file is missing, reports that and returns `None`.
 fn sources() -> Option<PathBuf> {
     let default_folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../shared/csi");
     let folder = std::env::var_os("TRIREME_CSI_SOURCES").map_or(default_folder, PathBuf::from);
@@ -166,10 +166,10 @@ fn hostpath_driver_works_with_upstream_manifests() -> Result<()> {
     cluster.down()
 }
 
-/// The documents of a file.
+/// Parses the YAML documents in a file.
 fn documents(path: &Path) -> Result<Vec<Value>> {
     let text = std::fs::read_to_string(path).with_context(|| path.display().to_string())?;
-    // What it keeps of its volumes would lie outside of this cluster's directory.
+    // Keep the driver's volume data inside this cluster's directory.
     let text = text.replace(
         "/var/lib/csi-hostpath-data/",
         "/var/lib/kubelet/csi-hostpath-data/",
@@ -180,7 +180,7 @@ fn documents(path: &Path) -> Result<Vec<Value>> {
     Ok(documents.into_iter().filter(|it| !it.is_null()).collect())
 }
 
-/// How an image is called, without its registry and version.
+/// Returns a container's image name without registry and tag.
 fn image_name(container: &Value) -> &str {
     let image = container["image"].as_str().unwrap_or_default();
     let name = image.rsplit('/').next().unwrap_or_default();
@@ -195,7 +195,7 @@ fn install(cluster: &Cluster, kubectl: &Kubectl, sources: &Path) -> Result<()> {
             let Some(containers) = containers.and_then(Value::as_array_mut) else {
                 continue;
             };
-            // One sidecar only watches what the others do.
+            // Drop the sidecar that only monitors the others.
             containers.retain(|it| PROGRAMS.contains(&image_name(it)));
             for container in containers.iter() {
                 let image = container["image"]
@@ -206,7 +206,7 @@ fn install(cluster: &Cluster, kubectl: &Kubectl, sources: &Path) -> Result<()> {
             }
         }
         let list = json!({"apiVersion": "v1", "kind": "List", "items": all}).to_string();
-        // Classes of snapshots are defined a moment before.
+        // Retry, because the VolumeSnapshotClass CRD was created just before.
         eventually(manifest, TIMEOUT, || kubectl.apply(&list))?;
     }
     eventually("the driver is registered", SIDECAR_TIMEOUT, || {
@@ -218,7 +218,7 @@ fn install(cluster: &Cluster, kubectl: &Kubectl, sources: &Path) -> Result<()> {
     Ok(())
 }
 
-/// One for users: each has busybox beside its program.
+/// Returns an image for workload pods. Every driver image also contains busybox.
 fn image(kubectl: &Kubectl) -> Result<String> {
     let set = kubectl.json(&["get", "statefulset", "csi-hostpathplugin"])?;
     let image = &set["spec"]["template"]["spec"]["containers"][0]["image"];
@@ -238,7 +238,7 @@ fn expect_file(kubectl: &Kubectl, pod: &str, path: &str, expected: &str) -> Resu
     Ok(())
 }
 
-/// Provisioned, attached, mounted and expanded.
+/// Checks that a volume is provisioned, attached, mounted and expanded.
 fn check_provisioning(kubectl: &Kubectl, image: &str) -> Result<()> {
     kubectl.apply(&USER.replace("IMAGE", image))?;
     expect_file(kubectl, "my-csi-app", "/data/file", "hello\n")?;
@@ -253,7 +253,7 @@ fn check_provisioning(kubectl: &Kubectl, image: &str) -> Result<()> {
     Ok(())
 }
 
-/// A snapshot has what was there when it was made, a clone what is there now.
+/// Checks that a restored volume has the snapshot's content, and a clone has the current content.
 fn check_snapshot_and_clone(kubectl: &Kubectl, image: &str) -> Result<()> {
     kubectl.apply(SNAPSHOT)?;
     eventually("the snapshot is ready", SIDECAR_TIMEOUT, || {
@@ -270,7 +270,7 @@ fn check_snapshot_and_clone(kubectl: &Kubectl, image: &str) -> Result<()> {
     expect_file(kubectl, "copies", "/dev/raw", "raw\n")
 }
 
-/// Everything goes, by the driver and its sidecars.
+/// Checks that the driver and its sidecars delete all volumes.
 fn check_deletion(kubectl: &Kubectl) -> Result<()> {
     kubectl.ok(&["delete", "pod", "copies", "my-csi-app"])?;
     kubectl.ok(&["delete", "volumesnapshot", "early"])?;

@@ -1,7 +1,7 @@
-//! Storage drivers: pods that mount volumes for other pods, by the manifests and the protocol of Kubernetes.
+//! CSI drivers, deployed with standard Kubernetes manifests and called over the CSI protocol.
 //!
-//! The driver always runs; what its controller would do, the test does by kubectl. `hostpath` shows the same with the
-//! standard's own example and its sidecars, where they are.
+//! The test driver always runs, and the test plays the role of its controller sidecars with kubectl. `hostpath` repeats
+//! the checks with the upstream hostpath driver and real sidecars, if they are available.
 
 mod data_sources;
 mod hostpath;
@@ -22,7 +22,7 @@ const KUBECTL: &str = "1.37";
 const DRIVER: &str = "folders.example";
 const IMAGE: &str = "storage-driver:1";
 
-/// As drivers' own manifests are.
+/// A typical CSI driver manifest.
 const MANIFEST: &str = r#"
 apiVersion: storage.k8s.io/v1
 kind: CSIDriver
@@ -81,7 +81,7 @@ fn drivers_mount_volumes_for_pods() -> Result<()> {
     fixture.cluster.down()
 }
 
-/// An image of a program of this machine, for the nodes' pods, which need no registry for it.
+/// Builds an image from a host binary and loads it onto the nodes, without a registry.
 pub fn build(cluster: &Cluster, name: &str, program: &Path) -> Result<()> {
     let folder = cluster.scratch().join("image");
     std::fs::create_dir_all(&folder)?;
@@ -133,7 +133,7 @@ impl Fixture {
         events.unwrap_or_else(|error| error.to_string())
     }
 
-    /// How many drivers each node is to have.
+    /// Waits until each CSINode lists this number of drivers.
     fn wait_for_drivers(&self, wanted: &str) -> Result<()> {
         eventually("the CSINodes list the expected drivers", TIMEOUT, || {
             let nodes = self.kubectl.ok(&["get", "csinodes", "--no-headers"])?;
@@ -145,7 +145,7 @@ impl Fixture {
         Ok(())
     }
 
-    /// What the driver has on a node.
+    /// Returns the driver's directory on a node.
     fn home(&self, node: &str) -> Result<PathBuf> {
         let machine = self.cluster.machine(node)?;
         let data = machine["data"]
@@ -159,7 +159,7 @@ impl Fixture {
         Ok(calls.lines().filter(|line| line.starts_with(call)).count())
     }
 
-    /// A pod that writes its name into a volume and stays; on the node, if that matters.
+    /// Creates a long-running pod that appends its name to a file in the volume, optionally on a given node.
     fn pod(&self, name: &str, node: Option<&str>, volume: &Value) -> Result<()> {
         let mut volume = volume.clone();
         volume["name"] = "data".into();
@@ -190,7 +190,7 @@ impl Fixture {
         Ok(())
     }
 
-    /// Waits until `kubectl describe` says it.
+    /// Waits until `kubectl describe` prints `expected`.
     fn wait_for_description(&self, kind: &str, name: &str, expected: &str) -> Result<()> {
         eventually(&format!("{kind} {name}: {expected}"), TIMEOUT, || {
             let output = self.kubectl.ok(&["describe", kind, name])?;
@@ -200,7 +200,7 @@ impl Fixture {
         Ok(())
     }
 
-    /// What external-provisioner does: makes the volume of a claim that waits for the driver.
+    /// Acts as external-provisioner: creates the volume for a claim that is waiting for the driver.
     fn provision(&self, claim: &str) -> Result<String> {
         let (claimed, _) = eventually("the claim waits for the driver", TIMEOUT, || {
             let claimed = self.kubectl.json(&["get", "pvc", claim])?;
@@ -231,7 +231,7 @@ impl Fixture {
         Ok(name)
     }
 
-    /// What external-attacher does: says that the volume is where it is wanted. Answers the node.
+    /// Acts as external-attacher: marks the volume as attached. Returns the node.
     fn attach(&self, volume: &str) -> Result<String> {
         let ((name, node), _) = eventually("a VolumeAttachment is created", TIMEOUT, || {
             let all = self.kubectl.json(&["get", "volumeattachments"])?;
@@ -253,7 +253,7 @@ impl Fixture {
         Ok(node)
     }
 
-    /// A claim's volume is made, attached, staged and published.
+    /// Checks that a claim's volume is provisioned, attached, staged and published.
     fn check_claim(&self) -> Result<(String, String)> {
         self.kubectl.apply(
             "{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: data}, spec: {storageClassName: folders, \
@@ -280,7 +280,7 @@ impl Fixture {
     }
 
     fn check_agent_restart(&self, node: &str) -> Result<()> {
-        // As if the driver had called its node otherwise before. An entry does not change, so it goes first.
+        // Simulate an earlier node ID. CSINode entries are immutable, so remove the entry first.
         let drivers =
             || anyhow::Ok(self.kubectl.json(&["get", "csinode", node])?["spec"]["drivers"].take());
         let output = drivers()?;
@@ -309,7 +309,7 @@ impl Fixture {
         Ok(())
     }
 
-    /// What external-resizer does, and what the node does after it.
+    /// Acts as external-resizer, then checks that the node completes the expansion.
     fn check_expansion(&self, claim: &str, volume: &str) -> Result<()> {
         let patch = |what: &[&str], change: &Value| {
             let how = ["--type=merge", "-p", &change.to_string()];
@@ -332,7 +332,7 @@ impl Fixture {
         Ok(())
     }
 
-    /// A driver that refuses or does not answer, as `kubectl describe` shows it.
+    /// Checks that `kubectl describe` reports a driver that fails or hangs.
     fn check_error_reporting(&self, node: &str) -> Result<()> {
         let fault_file = self.home(node)?.join("orders/NodePublishVolume");
         std::fs::write(&fault_file, "the disk is on fire")?;
@@ -352,7 +352,7 @@ impl Fixture {
         self.wait_for_write("unlucky")
     }
 
-    /// A pod, its claim and the volume go, one after the other.
+    /// Deletes a pod, its claim and its volume, in that order.
     fn clear(&self, pod: &str, claim: &str, volume: &str) -> Result<()> {
         self.kubectl.ok(&["delete", "pod", pod])?;
         eventually("the volume is detached", TIMEOUT, || {
@@ -387,7 +387,7 @@ impl Fixture {
         Ok(())
     }
 
-    /// The last pod ends, then the claim, then the driver; nothing of them is left.
+    /// Deletes the pods, the claim and the driver in turn, and checks the cleanup after each.
     fn check_teardown(&self, node: &str, volume: &str) -> Result<()> {
         let pods = ["first", "second", "third", "unlucky"];
         self.kubectl.ok(&[&["delete", "pod"][..], &pods].concat())?;

@@ -1,4 +1,4 @@
-//! Volumes without a file system, as devices of containers that have no other rights.
+//! Raw block volumes, exposed as devices in unprivileged containers.
 
 use anyhow::{Result, ensure};
 use e2e::eventually;

@@ -1,4 +1,4 @@
-//! An API server of somebody else's behind an APIService, used by stock kubectls like any part of the cluster.
+//! API aggregation: an extension API server behind an APIService, used with kubectl like a built-in API.
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
@@ -22,7 +22,7 @@ fn aggregated_api_server_is_served() -> Result<()> {
     cluster.down()
 }
 
-/// The program, which ends with the value.
+/// The extension server process, killed when dropped.
 struct Server(Child);
 
 impl Server {
@@ -37,7 +37,7 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // Ended already, or ended here.
+        // The process may have exited already.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
@@ -75,7 +75,7 @@ fn all(cluster: &Cluster, outside: &ExternalHost) -> Result<()> {
     let error = new.fails(&["get", "stars", "--as=jane"])?;
     contains(&error, &["cannot list resource \"stars\""])?;
 
-    // Without its server the group is silent, and nothing else.
+    // Without the extension server, only its own group becomes unavailable.
     drop(server);
     let error = new.fails(&[
         "get",
@@ -98,7 +98,7 @@ fn all(cluster: &Cluster, outside: &ExternalHost) -> Result<()> {
     Ok(())
 }
 
-/// Whom aggregated servers are to believe, in a file.
+/// Writes the front-proxy CA, which extension servers must trust, to a file and returns the path.
 fn write_front_proxy_ca(kubectl: &Kubectl, scratch: &Path) -> Result<PathBuf> {
     let configuration = kubectl.json(&["get", "-n", "kube-system", CONFIGURATION])?;
     let pem = configuration["data"]["requestheader-client-ca-file"].as_str();
@@ -110,7 +110,7 @@ fn write_front_proxy_ca(kubectl: &Kubectl, scratch: &Path) -> Result<PathBuf> {
     Ok(path)
 }
 
-/// The server's certificate with its key in a file, and the certificate as an APIService has it.
+/// Returns the path of the server's certificate and key, and the certificate encoded as a `caBundle`.
 fn certificate(scratch: &Path) -> Result<(PathBuf, String)> {
     let key = KeyPair::generate()?;
     let parameters = CertificateParams::new(vec!["stars.default.svc".to_owned()])?;

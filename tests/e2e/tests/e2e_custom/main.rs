@@ -1,4 +1,4 @@
-//! Custom resources as operators bring them, by stock kubectl: definitions of the shapes that well-known ones have.
+//! Custom resources through kubectl, with CRDs modelled on those of well-known operators.
 
 mod aggregated;
 mod parity;
@@ -12,15 +12,16 @@ use nix::unistd::Pid;
 use serde_json::Value;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// A definition is served by every server, in discovery and OpenAPI, within this.
+/// Time within which every server must serve a new CRD, including discovery and OpenAPI.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(1);
 const SERVERS: [&str; 3] = ["server-1", "server-2", "server-3"];
 const UP: [&str; 5] = ["--servers", "3", "--nodes", "0", "--no-sample"];
-/// What many definitions may cost a server.
+/// Number of CRDs in the memory test. `MAX_MEMORY_MB` is what they may cost a server.
 const CRD_COUNT: usize = 1000;
 const MAX_MEMORY_MB: u64 = 100;
 
-/// As those of certificate managers: conditions in columns, rules about references, objects for whoever applies them.
+/// A CRD like cert-manager's: conditions in printer columns, validation rules on references, and server-side apply
+/// markers.
 const CERTIFICATES: &str = r#"
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
@@ -94,7 +95,7 @@ spec:
                     message: {type: string}
 "#;
 
-/// As those of databases: two versions, a scale, and room for whatever the program itself reads.
+/// A CRD like a database operator's: two versions, a scale subresource and preserved unknown fields.
 const DATABASES: &str = r#"
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
@@ -166,7 +167,7 @@ fn all(cluster: &mut Cluster) -> Result<()> {
     check_flow_control(&new)
 }
 
-/// Brings a definition, and looks for its kind at every server.
+/// Creates a CRD and waits until every server serves it.
 fn create_crd(cluster: &Cluster, kubectl: &Kubectl, name: &str, crd: &str) -> Result<()> {
     kubectl.apply(crd)?;
     let crd = format!("crd/{name}");
@@ -259,7 +260,7 @@ fn check_validation(old: &Kubectl, new: &Kubectl) -> Result<()> {
         &with("web-tls", "other"),
         &["Forbidden: secretName is immutable"],
     )?;
-    // Merge patches by both, as neither knows how to merge the lists of a stranger.
+    // Both kubectl versions use merge patches, because strategic merge is not supported for custom resources.
     for (kubectl, name) in [(old, "a.example.com"), (new, "b.example.com")] {
         let patch = format!("{{\"spec\": {{\"dnsNames\": [\"{name}\"]}}}}");
         kubectl.ok(&["patch", "cert", "web", "--type=merge", "-p", &patch])?;
@@ -285,7 +286,8 @@ fn check_columns_and_apply(kubectl: &Kubectl) -> Result<()> {
         "{found}"
     );
     ensure!(chosen("other")?.is_empty());
-    // Each manager has its own names. The reference is one value, so it is told whole, with what was its default.
+    // Each field manager owns its own DNS names. The reference is atomic, so it is applied in full, including its
+    // defaulted field.
     let applied = CERTIFICATE
         .replace("web.example.com", "c.example.com")
         .replace("{name: own}", "{name: own, kind: Issuer}");
@@ -324,7 +326,8 @@ spec: {size: 10Gi, parameters: {max_connections: 100, nested: {any: [1, a]}}}
     contains(&String::from_utf8_lossy(&older.stderr), &[warning])
 }
 
-/// Quotas count them, owners take them along, and their namespace waits for them.
+/// Checks that custom resources count towards quotas, act as owners for garbage collection, and are deleted with their
+/// namespace.
 fn check_quota_and_ownership(kubectl: &Kubectl) -> Result<()> {
     kubectl.ok(&["create", "namespace", "team"])?;
     let quota = ["create", "quota", "few", "-n", "team"];
@@ -369,7 +372,7 @@ metadata:
     Ok(())
 }
 
-/// A server that comes back serves the kinds from its first answer on.
+/// Checks that a restarted server serves custom resources from its first response.
 fn check_restart(cluster: &mut Cluster, kubectl: &Kubectl) -> Result<()> {
     for server in SERVERS {
         kill(Pid::from_raw(cluster.pid_of(server)?), Signal::SIGKILL)?;
@@ -390,7 +393,7 @@ fn check_crd_deletion(kubectl: &Kubectl) -> Result<()> {
     eventually("the kind is no longer served", PROPAGATION_TIMEOUT, || {
         kubectl.fails(&["get", "--raw", path])
     })?;
-    // No object is left for the next of its name.
+    // A recreated CRD must not inherit objects from the deleted one.
     kubectl.apply(CERTIFICATES)?;
     let established = ["wait", "--for=condition=Established", "crd", crd];
     kubectl.ok(&established)?;
@@ -400,7 +403,7 @@ fn check_crd_deletion(kubectl: &Kubectl) -> Result<()> {
     Ok(())
 }
 
-/// An operator that asks too much gets a priority level of its own, as the manual says.
+/// Checks the manual's example that gives a noisy operator its own priority level.
 fn check_flow_control(kubectl: &Kubectl) -> Result<()> {
     let manual = include_str!("../../../../docs/security/api-priority-and-fairness.md");
     let manifest = manual.split("<<'END'\n").nth(1);
@@ -423,7 +426,7 @@ fn check_flow_control(kubectl: &Kubectl) -> Result<()> {
         "requests are classified into the priority level",
         TIMEOUT,
         || {
-            // It may do nothing yet: that is said when it is its turn.
+            // The account has no permissions, but authorization runs after the request is dispatched.
             kubectl.fails(&["get", "nodes", "--as=system:serviceaccount:crawler:one"])?;
             let metrics = kubectl.ok(&["get", "--raw", "/metrics"])?;
             let count = metrics
@@ -433,7 +436,7 @@ fn check_flow_control(kubectl: &Kubectl) -> Result<()> {
             Ok(())
         },
     )?;
-    // What every cluster has comes back.
+    // A default priority level is recreated after deletion.
     let level = ["prioritylevelconfiguration", "workload-low"];
     kubectl.ok(&[&["delete", "--wait=false"][..], &level].concat())?;
     eventually("the priority level is recreated", TIMEOUT, || {
@@ -442,7 +445,7 @@ fn check_flow_control(kubectl: &Kubectl) -> Result<()> {
     Ok(())
 }
 
-/// What a process holds of memory, in megabytes.
+/// Returns the RSS of a process in megabytes.
 fn resident_mb(pid: i32) -> Result<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
@@ -485,7 +488,7 @@ fn measure_many_crds(cluster: &Cluster) -> Result<()> {
         let group = kubectl.ok(&["get", "--raw", "/apis/certs.example.com/v1"])?;
         let group: Value = serde_json::from_str(&group)?;
         let count = group["resources"].as_array().map_or(0, Vec::len);
-        // Each has its status.
+        // Each CRD also has a status subresource.
         ensure!(count == 2 * CRD_COUNT, "{count} resources");
         Ok(())
     })?;

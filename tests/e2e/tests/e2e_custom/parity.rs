@@ -1,7 +1,9 @@
-//! The API beside others' word on it: kube-apiserver, a controller of Kubernetes' own and one of kube-rs, PyPI's kubernetes-validate, and the manifests of
-//! well-known operators. The programs in `tests/apiserver-parity` say what is compared.
+//! Compares the API with independent implementations: kube-apiserver, a Kubernetes controller, a kube-rs controller,
+//! PyPI's `kubernetes-validate`, and the manifests of well-known operators. The scripts in `tests/apiserver-parity`
+//! define the comparisons.
 //!
-//! Kubernetes' programs and the operators' repositories are no part of ours. Where the folder with them is missing, the test says so.
+//! The Kubernetes binaries and operator repositories are not part of this repository. A test reports it if its inputs
+//! are missing.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -29,7 +31,8 @@ fn folder(variable: &str, peer: &str, wanted: &[&str]) -> Option<PathBuf> {
     found.then_some(folder)
 }
 
-/// Runs a program by the Python of one of the peers, against a cluster of its own. That has no nodes, so no image is fetched.
+/// Runs a script with one of the downloaded Python environments against a new cluster. The cluster has no nodes, so no
+/// image is pulled.
 fn run(peer: &str, program: &str, arguments: &[&OsStr]) -> Result<()> {
     let cluster = Cluster::up(&UP)?;
     let python = peers().join(peer).join("bin/python");
@@ -91,8 +94,8 @@ fn three_operators_install_unmodified() -> Result<()> {
     }
 }
 
-/// It speaks client-go's protobuf: leads by a Lease, lists and watches nodes, and marks each with a time for caches, which no
-/// controller of ours does.
+/// Runs the TTL controller of kube-controller-manager, which uses client-go's protobuf encoding. It acquires a Lease,
+/// lists and watches nodes, and sets a cache TTL annotation that no built-in controller sets.
 #[test]
 #[ignore = "needs the Kubernetes binaries; scripts/test.sh long runs it"]
 fn client_go_controller_reconciles() -> Result<()> {

@@ -1,4 +1,5 @@
-//! Each alert rule, by promtool: silent for a cluster that is well, and the only one that fires when its own trouble comes.
+//! Tests the alert rules with promtool: none fires for a healthy cluster, and each failure scenario fires only its own
+//! alert.
 
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -8,7 +9,8 @@ use serde_json::{Value, json};
 
 use crate::monitoring::file;
 
-/// Half an hour of three servers and a proxy, a sample a minute, in promtool's notation. `N` stands for each server.
+/// 30 minutes of healthy metrics from three servers and a proxy, one sample per minute, in promtool notation. `N`
+/// expands to each server.
 const HEALTHY: [(&str, &str); 12] = [
     ("trireme_raft_term{instance='N'}", "3x30"),
     ("trireme_raft_has_leader{instance='N'}", "1x30"),
@@ -39,7 +41,7 @@ const HEALTHY: [(&str, &str); 12] = [
     ),
 ];
 
-/// An alert, and what is otherwise for it.
+/// Each alert, with the series and values that trigger it.
 const SCENARIOS: [(&str, &str, &str); 10] = [
     ("TriremeNoServer", "trireme_raft_term{instance='N'}", "3x10"),
     (

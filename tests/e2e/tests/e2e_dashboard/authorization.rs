@@ -1,4 +1,4 @@
-//! Who is told what.
+//! Authentication and authorization of the dashboard API.
 
 use anyhow::{Context, Result, ensure};
 use e2e::rest::{Credential, RestResponse};

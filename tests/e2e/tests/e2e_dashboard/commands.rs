@@ -1,4 +1,4 @@
-//! `trireme mesh top` and `tap`.
+//! Tests for `trireme mesh top` and `trireme mesh tap`.
 
 use anyhow::{Context, Result, ensure};
 use e2e::eventually;

@@ -1,5 +1,6 @@
-//! The dashboard, `trireme mesh top` and `tap`, and the files for Prometheus and Grafana, on three servers with a small shop
-//! (`shop.yaml`). What a user does in Chromium is in `tour.py`; it leaves the manual's pictures where `TRIREME_PICTURES` says.
+//! Tests the dashboard, `trireme mesh top` and `tap`, and the Prometheus and Grafana files on three servers with a
+//! sample shop (`shop.yaml`). `tour.py` drives the UI in Chromium and saves the manual's screenshots to
+//! `TRIREME_PICTURES`.
 
 mod alerts;
 mod authorization;
@@ -15,7 +16,7 @@ use anyhow::{Context, Result, ensure};
 use e2e::cluster::trireme;
 use e2e::{Cluster, Kubectl, Rest, isolation};
 
-/// For anything, on a machine that does much else.
+/// Timeout for any step, generous enough for a loaded host.
 const TIMEOUT: Duration = Duration::from_secs(90);
 
 struct Shop {
@@ -24,7 +25,7 @@ struct Shop {
     admin: Rest,
 }
 
-/// Ends with its owner.
+/// A child process that is killed when dropped.
 struct Running(Child);
 
 impl Drop for Running {
@@ -39,7 +40,7 @@ impl Shop {
         self.kubectl.ok(&args.split(' ').collect::<Vec<_>>())
     }
 
-    /// What it prints; where it fails, the error is what it says.
+    /// Runs `trireme` and returns its stdout. On failure, the error contains its stderr.
     fn trireme(&self, args: &str) -> Result<String> {
         let output = Command::new("timeout")
             .arg(TIMEOUT.as_secs().to_string())
@@ -58,7 +59,7 @@ impl Shop {
         Ok(String::from_utf8(output.stdout)?)
     }
 
-    /// Ann may view the shop and enter its pods; Bob may only list them.
+    /// Deploys the shop and two users. Ann may view it and exec into its pods; Bob may only list pods.
     fn deploy(&self) -> Result<()> {
         let context = self.cluster.scratch().join("box");
         std::fs::create_dir(&context)?;
@@ -121,8 +122,8 @@ fn here() -> &'static Path {
     Path::new("tests/e2e_dashboard")
 }
 
-/// A cluster takes the first number whose addresses are free in its network, and names its cgroups by it, which are the whole
-/// machine's: in a network of its own it has to keep clear of the numbers that other tests get.
+/// Reserves the low cluster IDs in this network namespace. A cluster takes the first ID whose addresses are free and
+/// names its cgroups after it. Cgroups are host-wide, so the ID must differ from those of other tests.
 fn reserve_low_cluster_ids() -> Result<()> {
     let script = "seq -f 'address add 10.89.%g.1/32 dev lo' 199 | ip -batch -";
     let status = Command::new("sh").args(["-c", script]).status()?;
@@ -132,7 +133,7 @@ fn reserve_low_cluster_ids() -> Result<()> {
 
 #[test]
 fn dashboard_shows_cluster_and_traffic() -> Result<()> {
-    // The browser has no way out of it.
+    // A private network namespace also keeps the browser offline.
     isolation::in_private_network(|| {
         reserve_low_cluster_ids()?;
         let cluster = Cluster::up(&["--servers", "3", "--nodes", "2", "--no-sample"])?;

@@ -1,4 +1,5 @@
-//! The board and the alerts of `packaging/monitoring`, with a Prometheus that scrapes the shop's cluster.
+//! Tests the Grafana dashboard and the alerts in `packaging/monitoring` with a Prometheus that scrapes the test
+//! cluster.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -13,7 +14,7 @@ use serde_json::{Value, json};
 
 use crate::{Running, Shop, TIMEOUT};
 
-/// In the test's own network.
+/// Prometheus address in the test's private network namespace.
 const ADDRESS: SocketAddr = SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::LOCALHOST, 9090));
 
 pub fn file(name: &str) -> Result<PathBuf> {
@@ -24,7 +25,7 @@ fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
-/// Where the API leads to the metrics of two proxies and of their nodes.
+/// Returns the API proxy paths to the metrics of two sidecars and their nodes.
 fn paths(shop: &Shop) -> Result<BTreeSet<String>> {
     let mut paths = BTreeSet::new();
     for app in ["app=visitor", "app=checkout"] {
@@ -99,7 +100,7 @@ impl Prometheus {
         Ok(serde_json::from_str::<Value>(&response.body)?["data"].take())
     }
 
-    /// The labels of the series that have a number now.
+    /// Returns the labels of the series that currently have a finite value.
     fn series(&self, query: &str) -> Result<Vec<Value>> {
         let encoded: String = query.bytes().map(|it| format!("%{it:02X}")).collect();
         let response = self.api_get(&format!("query?query={encoded}"))?;
@@ -111,7 +112,7 @@ impl Prometheus {
         Ok(found.map(|it| it["metric"].clone()).collect())
     }
 
-    /// Waits for a series that has these labels.
+    /// Waits until the query returns a series with these labels.
     fn wait_for_series(&self, query: &str, labels: &[&str]) -> Result<()> {
         eventually(query, TIMEOUT, || {
             let found = self.series(query)?;
@@ -125,7 +126,8 @@ impl Prometheus {
         .map(drop)
     }
 
-    /// Every query has a line to draw, with the labels that its legend names; the variables are filled in as Grafana would.
+    /// Checks that every panel query returns data with the labels that its legend uses. Variables are substituted as in
+    /// Grafana.
     pub fn check_panels(&self) -> Result<()> {
         eventually("all targets are scraped", TIMEOUT, || {
             let read = self.series("max_over_time(up[1h]) == 1")?;
@@ -157,7 +159,7 @@ impl Prometheus {
         Ok(())
     }
 
-    /// A route of web fails and a host of payments is ejected, while all servers are there.
+    /// Checks that the alerts report the failing `web` route and the ejected `payments` host, but no server problem.
     pub fn check_alerts(&self) -> Result<()> {
         eventually("the expected alerts are active", TIMEOUT, || {
             let groups = self.api_get("rules")?;
@@ -199,7 +201,8 @@ fn expressions(value: &Value) -> Vec<&str> {
     }
 }
 
-/// The series and labels that have an underscore in their names, as all series have; not functions and variables.
+/// Returns the series and label names that contain an underscore, as all series names do. Excludes functions and
+/// variables.
 fn names(text: &str) -> impl Iterator<Item = &str> {
     let parts = |letter: char| !letter.is_alphanumeric() && !"_$".contains(letter);
     let words = text.split_inclusive(parts);

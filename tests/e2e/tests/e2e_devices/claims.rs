@@ -1,4 +1,4 @@
-//! Dynamic resource allocation, from a driver's slice to the device in a container and back.
+//! Dynamic Resource Allocation (DRA): from a ResourceSlice to a device in a container, and its release.
 
 use std::path::PathBuf;
 
@@ -37,7 +37,8 @@ spec: {spec: PAIR}
 ";
 const PAIR: &str = "{devices: {requests: [{name: left, exactly: {deviceClassName: card}}, {name: right, exactly: {deviceClassName: card}}]}}";
 
-/// `source` is the field that names the claim; `more` is added to the container's use of it.
+/// Returns a pod manifest. `source` is the field that names the claim, and `more` is appended to the container's claim
+/// entry.
 fn pod(name: &str, image: &str, source: &str, more: &str) -> String {
     format!(
         "apiVersion: v1
@@ -78,7 +79,7 @@ pub fn all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
     let set_error = |error: &str| error.clone_into(&mut older.state.lock().unwrap().injected_error);
     let prepared = || older.state.lock().unwrap().prepared.len();
 
-    // A pod waits for its driver, and is told the driver's words.
+    // A pod waits for its driver, and its events show the driver's error.
     kubectl.apply(&OFFER.replace("PAIR", PAIR))?;
     kubectl.apply(&pod("both", image, "resourceClaimName", ""))?;
     wait_for_description(kubectl, "both", "cards.example.com is not registered")?;
@@ -98,7 +99,8 @@ pub fn all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
         ensure!(seen == format!("{cards} /card/hooked 0 44\n"), "{seen}");
     }
 
-    // Another agent and another driver: the claim is given back with its last pod, which stays until then.
+    // Restart the agent and the driver. The claim is unprepared with its last pod, which is not removed until that
+    // succeeds.
     drop(serving);
     let newer = Driver {
         version: "v1",
@@ -122,17 +124,17 @@ pub fn all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
     ensure!(claim["status"]["allocation"].is_object(), "{claim}");
     set_error("");
 
-    // The same cards for a claim of a pod's own.
+    // Allocate the same devices through a claim template.
     kubectl.apply(&pod("next", image, "resourceClaimTemplateName", ""))?;
     ensure!(allocated_devices(kubectl, "next")? == "v1");
     kubectl.ok(&["delete", "pod", "next"])?;
     ensure!(prepared() == 0);
     kubectl.ok(&["get", "resourceslice", "cards"])?;
-    // It leaves as drivers do that are asked to.
+    // Unregister as a driver does on graceful shutdown.
     Ok(std::fs::remove_file(data.join("plugins_registry/v1.sock"))?)
 }
 
-/// Half a minute after its driver, the offer is gone.
+/// Waits for the ResourceSlice to be deleted, which happens 30 s after its driver unregisters.
 pub fn check_slice_removed(kubectl: &Kubectl) -> Result<()> {
     eventually("the slice is deleted", TIMEOUT, || {
         let left = kubectl.ok(&["get", "resourceslices", "-o", "name"])?;

@@ -1,4 +1,4 @@
-//! A driver for dynamic resource allocation, as nodes meet them. What it prepares is `/dev/null` by another name.
+//! DRA driver for tests. Each device that it prepares is `/dev/null` under another name.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -26,30 +26,31 @@ type RpcResult<T> = Result<Response<T>, Status>;
 
 #[derive(Default)]
 pub struct DriverState {
-    /// Uids of claims, with the files that describe their devices.
+    /// UIDs of the prepared claims, with their CDI specification files.
     pub prepared: Vec<(String, NamedTempFile)>,
-    /// Why it does nothing, if it does not.
+    /// If not empty, every call fails with this error.
     pub injected_error: String,
 }
 
 #[derive(Clone)]
 pub struct Driver {
-    /// Of the protocol.
+    /// Version of the DRA plugin API.
     pub version: &'static str,
-    /// Containers get it mounted, and a hook leaves a file in it.
+    /// Directory that is mounted into containers. A CDI hook creates a file in it.
     pub folder: PathBuf,
     pub state: Arc<Mutex<DriverState>>,
 }
 
 impl Driver {
-    /// Serves the node that keeps its state in `data`. When the answer is dropped it is gone as if killed: its socket stays.
+    /// Serves the node whose data directory is `data`. Dropping the returned runtime simulates a crash and leaves the
+    /// socket behind.
     pub fn serve(&self, data: &Path) -> Result<tokio::runtime::Runtime> {
         let runtime = tokio::runtime::Runtime::new()?;
         let socket = data.join(format!("plugins_registry/{}.sock", self.version));
         let listener = runtime.block_on(async { UnixListener::bind(socket) })?;
         let driver = self.clone();
         let response = service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
-            // The versions differ in their names alone.
+            // The API versions differ only in their service names.
             let service = |version| format!("/k8s.io.kubelet.pkg.apis.dra.{version}.DRAPlugin/");
             let Some(call) = request.uri().path().strip_prefix(&service(driver.version)) else {
                 return RegistrationServer::new(driver.clone()).call(request);

@@ -1,5 +1,5 @@
-//! Device plugins: a DaemonSet with the kubelet's directory mounted, as its manifest is written for any cluster, and pods that
-//! get real device nodes from it. And devices that pods claim.
+//! Device plugins and DRA. A plugin runs as a standard DaemonSet with the kubelet directory mounted, and pods receive
+//! real device nodes from it.
 
 mod claims;
 mod driver;
@@ -37,7 +37,7 @@ fn pods_get_devices_from_plugins_and_dra() -> Result<()> {
         devices.set_health("a", "Healthy")?;
         devices.set_health("b", "Healthy")?;
         kubectl.apply(&plugin("null", &image, &devices.0, ""))?;
-        // Each node has a directory of its own, so each has a plugin.
+        // Each node has its own kubelet directory, and so its own plugin instance.
         for node in [NODE, "node-2"] {
             wait_for_device_counts(&kubectl, node, "2", "2")?;
         }
@@ -51,7 +51,7 @@ fn pods_get_devices_from_plugins_and_dra() -> Result<()> {
     cluster.down()
 }
 
-/// The devices of the plugins: a file each.
+/// The plugin's devices, one health file each.
 struct DeviceFiles(PathBuf);
 
 impl DeviceFiles {
@@ -65,7 +65,7 @@ impl DeviceFiles {
     }
 }
 
-/// A DaemonSet of a plugin of `example.com/NAME`, with this machine's libraries.
+/// Returns a DaemonSet for a plugin that provides `example.com/NAME`. It mounts the host's libraries.
 fn plugin(name: &str, image: &str, devices: &Path, more: &str) -> String {
     let program = Path::new(PLUGIN);
     let programs = program.parent().unwrap_or(program).display();
@@ -103,7 +103,7 @@ spec:
     )
 }
 
-/// A pod that asks for devices; `more` is added to its spec.
+/// Returns a pod that requests devices. `more` is added to its spec.
 fn pod(name: &str, image: &str, resource: &str, count: u32, more: &str) -> String {
     format!(
         "apiVersion: v1
@@ -120,7 +120,7 @@ spec:
     )
 }
 
-/// Waits until a node has so many devices, and so many for pods.
+/// Waits until a node reports this device capacity and allocatable count.
 fn wait_for_device_counts(
     kubectl: &Kubectl,
     node: &str,
@@ -140,14 +140,14 @@ fn wait_for_device_counts(
     Ok(())
 }
 
-/// Waits for a pod to run; answers which devices it was given.
+/// Waits for a pod to run and returns its allocated devices.
 fn allocated_devices(kubectl: &Kubectl, pod: &str) -> Result<String> {
     let run = || kubectl.ok(&["exec", pod, "--", "sh", "-c", "echo $GIVEN"]);
     let (given, _) = eventually(&format!("{pod} has devices"), TIMEOUT, run)?;
     Ok(given.trim().to_owned())
 }
 
-/// What the node's own plugin has said so far.
+/// Returns the log of the plugin on the test node.
 fn plugin_log(kubectl: &Kubectl) -> Result<String> {
     let here = format!("--field-selector=spec.nodeName={NODE}");
     let plugin = kubectl.ok(&["get", "pods", "-l", "app=null-plugin", &here, "-o", "name"])?;
@@ -161,7 +161,7 @@ fn check_allocation(kubectl: &Kubectl, image: &str) -> Result<()> {
     ensure!(device == "a" || device == "b", "{device:?}");
     let script = format!("ls -l /dev/given-{device}; ls /given; echo x > /dev/given-{device}");
     let seen = kubectl.ok(&["exec", "first", "--", "sh", "-c", &script])?;
-    // The numbers of /dev/null, and the sockets of this node's plugins.
+    // Expect the device numbers of `/dev/null`, and this node's plugin sockets in the mount.
     ensure!(seen.starts_with("crw") && seen.contains("1,   3"), "{seen}");
     ensure!(
         seen.contains("kubelet.sock"),
@@ -170,7 +170,7 @@ fn check_allocation(kubectl: &Kubectl, image: &str) -> Result<()> {
     let text = plugin_log(kubectl)?;
     ensure!(text.contains(&format!("ready: {device}")), "{text}");
 
-    // One is left on this node.
+    // Only one device is left on this node.
     kubectl.apply(&pod("too-much", image, "null", 2, &here))?;
     eventually("the pod is unschedulable", TIMEOUT, || {
         let events = kubectl.ok(&["describe", "pod", "too-much"])?;
@@ -181,11 +181,11 @@ fn check_allocation(kubectl: &Kubectl, image: &str) -> Result<()> {
     Ok(())
 }
 
-/// Another agent on the same node knows who has what.
+/// Checks that device allocations survive an agent restart.
 fn check_agent_restart(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
     let first = allocated_devices(kubectl, "first")?;
     cluster.replace(NODE, &e2e::cluster::trireme()?, Signal::SIGTERM)?;
-    // The plugin finds its socket gone, and registers anew.
+    // The plugin notices that its socket was removed and registers again.
     eventually("the plugin registers again", TIMEOUT, || {
         let text = plugin_log(kubectl)?;
         let forgotten = text.split("the node has forgotten").nth(1);
@@ -206,7 +206,7 @@ fn check_agent_restart(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Res
     Ok(())
 }
 
-/// A device that fails shows in its pod, which runs on, and in its node.
+/// Checks that an unhealthy device is reported in the pod and node status, while the pod keeps running.
 fn check_device_health(kubectl: &Kubectl, devices: &DeviceFiles) -> Result<()> {
     let device = allocated_devices(kubectl, "first")?;
     for (text, health, left) in [("broken", "Unhealthy", "1"), ("Healthy", "Healthy", "2")] {
@@ -229,9 +229,9 @@ fn check_device_health(kubectl: &Kubectl, devices: &DeviceFiles) -> Result<()> {
     Ok(())
 }
 
-/// Pods that the node cannot give what they ask for end with the kubelet's words.
+/// Checks that pods whose devices cannot be allocated fail with the kubelet's messages.
 fn check_admission_failures(kubectl: &Kubectl, image: &str, devices: &DeviceFiles) -> Result<()> {
-    // Past the scheduler, which would have let it wait.
+    // Bypass the scheduler, which would leave the pod pending.
     let bound = format!("  nodeName: {NODE}\n");
     kubectl.apply(&pod("greedy", image, "null", 5, &bound))?;
     let refusal = "            - {name: REFUSAL, value: the dongle is asleep}\n";

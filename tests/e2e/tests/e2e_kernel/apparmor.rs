@@ -1,4 +1,4 @@
-//! Profiles of AppArmor: the node's own, the administrator's, none.
+//! AppArmor profiles: the runtime default, an administrator's `Localhost` profile, and unconfined.
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
@@ -11,7 +11,7 @@ const DEFAULT: &str = "trireme-default (enforce)";
 pub fn all(fixture: &Fixture) -> Result<()> {
     default_profile(fixture)?;
     localhost_profile(fixture)?;
-    // As a reload of the machine's own profiles may do.
+    // Unload the default profile, as a reload of the host's profiles can.
     fixture.delete(&["--all"])?;
     fixture
         .machine
@@ -67,7 +67,7 @@ fn localhost_profile(fixture: &Fixture) -> Result<()> {
     fixture.wait_until_ready("named")?;
     fixture.expect_confinement("named", "no-closed (enforce)")?;
     fixture.expect_failure("named", "echo x > /tmp/closed", DENIED)?;
-    // Nor could its first process.
+    // The container's main process was denied too.
     fixture.expect_output("named", "echo x > /tmp/open; ls /tmp", "open")?;
     let log = fixture.kubectl.ok(&["logs", "named"])?;
     ensure!(log.contains(DENIED), "{log}");

@@ -1,4 +1,4 @@
-//! Limits, weights and measurements on a machine that has cgroup v2 alone.
+//! Resource limits, CPU weights and usage metrics on a host with only cgroup v2.
 
 use anyhow::{Context, Result, ensure};
 use e2e::eventually;
@@ -52,7 +52,7 @@ fn expect_in_pods_cgroup(fixture: &Fixture, script: &str, expected: &str) -> Res
     Ok(())
 }
 
-/// A container may make a node for the machine's disk, and not open it.
+/// Checks that a container can create a device node for the host's disk, but cannot open it.
 fn devices(fixture: &Fixture) -> Result<()> {
     let number = fixture.machine.run("tr : ' ' < /sys/block/vda/dev")?;
     fixture.exec(
@@ -133,7 +133,8 @@ fn processes(fixture: &Fixture) -> Result<()> {
     )
 }
 
-/// The whole container ends, though only a child has taken too much; the one beside it goes on.
+/// Checks that an OOM kill of a child process terminates its whole container, while the pod's other container keeps
+/// running.
 fn out_of_memory(fixture: &Fixture) -> Result<()> {
     let resources = json!({"limits": {"memory": "32Mi"}, "requests": {"cpu": "10m"}});
     let greedy = [

@@ -1,4 +1,4 @@
-//! A server, a registry, and the emulated machine as their node; and pods on it, as kubectl shows them.
+//! Test fixture with a server, a registry and the emulated machine as the only node, and kubectl helpers for its pods.
 
 use std::path::Path;
 use std::process::Command;
@@ -22,7 +22,7 @@ pub struct Fixture {
     image: String,
     _server: Process,
     _registry: Registry,
-    // Last: the others lie in it.
+    // Declared last, so that it outlives the fields that store files in it.
     _scratch: TempDir,
 }
 
@@ -32,7 +32,7 @@ impl Fixture {
             .prefix("trireme-e2e-")
             .tempdir_in("/var/tmp")?;
         let machine = Machine::boot(fetched, scratch.path(), kernel_args)?;
-        // Of the test's own network, between the machine and the registry.
+        // Enable forwarding between the guest and the registry. This affects only the test's network namespace.
         std::fs::write("/proc/sys/net/ipv4/ip_forward", "1")?;
         let registry = Registry::start(1, None)?;
         let image = registry.push_busybox("busybox", "v1", None)?;
@@ -80,7 +80,7 @@ impl Fixture {
         Ok(fixture)
     }
 
-    /// By a watch: looking again and again would take the processor from the machine.
+    /// Runs `kubectl wait`, which uses a watch. Polling would take CPU from the emulator.
     pub fn wait(&self, expected: &[&str]) -> Result<()> {
         let limit = format!("--timeout={}s", TIMEOUT.as_secs());
         self.kubectl
@@ -88,7 +88,8 @@ impl Fixture {
             .map(drop)
     }
 
-    /// Makes a pod of this specification. Its containers, one where it names none, sleep unless they say otherwise.
+    /// Creates a pod from `spec`. It gets one container if it lists none, and containers sleep unless they set a
+    /// command.
     pub fn create(&self, name: &str, mut spec: Value) -> Result<()> {
         if spec["containers"].is_null() {
             spec["containers"] = json!([{}]);
@@ -112,7 +113,7 @@ impl Fixture {
         self.kubectl.apply(&object.to_string()).map(drop)
     }
 
-    /// A claim of that name, and the volume of this specification that it gets.
+    /// Creates a PersistentVolume from `spec` and a claim bound to it, both named `name`.
     pub fn claim(&self, name: &str, mut spec: Value) -> Result<()> {
         spec["capacity"] = json!({"storage": "1Gi"});
         spec["accessModes"] = json!(["ReadWriteMany"]);
@@ -124,7 +125,7 @@ impl Fixture {
         )
     }
 
-    /// Makes a pod, and waits until it runs.
+    /// Creates a pod and waits until it is ready.
     pub fn start(&self, name: &str, spec: Value) -> Result<()> {
         self.create(name, spec)?;
         self.wait_until_ready(name)
@@ -139,7 +140,7 @@ impl Fixture {
             .ok(&["get", "pod", pod, "-o", &format!("jsonpath={{{path}}}")])
     }
 
-    /// Waits until the pod's first container cannot be made, and the pod says why in these words.
+    /// Waits until the pod's first container fails with `CreateContainerError` and a message that contains `expected`.
     pub fn expect_create_error(&self, pod: &str, expected: &str) -> Result<()> {
         let waiting = ".status.containerStatuses[0].state.waiting";
         self.wait(&[
@@ -153,7 +154,7 @@ impl Fixture {
         Ok(())
     }
 
-    /// What a script prints in `POD` or `POD/CONTAINER`, by `kubectl exec`.
+    /// Runs a script in `POD` or `POD/CONTAINER` with `kubectl exec` and returns its output.
     pub fn exec(&self, target: &str, script: &str) -> Result<String> {
         let (pod, container) = target.split_once('/').unwrap_or((target, "main"));
         let printed = self
@@ -171,7 +172,7 @@ impl Fixture {
         Ok(())
     }
 
-    /// That the script fails there, with these words.
+    /// Checks that the script fails in the container with output that contains `expected`.
     pub fn expect_failure(&self, target: &str, script: &str, expected: &str) -> Result<()> {
         let printed = self.exec(target, &format!("if ({script}) 2>&1; then exit 1; fi"))?;
         ensure!(
@@ -181,7 +182,7 @@ impl Fixture {
         Ok(())
     }
 
-    /// That the container's first process and one of `exec` both have this profile or label.
+    /// Checks that the container's main process and an `exec` process both have this profile or label.
     pub fn expect_confinement(&self, target: &str, by: &str) -> Result<()> {
         let script = "cat /proc/1/attr/current /proc/self/attr/current";
         self.expect_output(target, script, &format!("{by}\n{by}"))?;
@@ -189,7 +190,7 @@ impl Fixture {
         Ok(())
     }
 
-    /// That the cluster's own proxy gets ready with a profile or label that begins so.
+    /// Checks that the egress gateway becomes ready with a profile or label that starts with `by`.
     pub fn check_gateway(&self, by: &str) -> Result<()> {
         self.kubectl.ok(&["scale", MESH, EGRESS, "--replicas=1"])?;
         self.wait(&[MESH, EGRESS, "--for=jsonpath={.status.readyReplicas}=1"])?;
@@ -212,7 +213,7 @@ impl Fixture {
             .map(drop)
     }
 
-    /// Deletes all pods; no mount and no cgroup of theirs may stay.
+    /// Deletes all pods and checks that none of their mounts or cgroups remain.
     pub fn clear(&self) -> Result<()> {
         self.delete(&["--all"])?;
         eventually("all pod resources are cleaned up", TIMEOUT, || {
@@ -225,7 +226,7 @@ impl Fixture {
         Ok(())
     }
 
-    /// For a failure's message.
+    /// Returns pods, warning events and node logs, for failure messages.
     pub fn diagnostics(&self) -> String {
         let warnings = ["get", "events", "--field-selector=type=Warning"];
         let all = [

@@ -1,4 +1,5 @@
-//! An emulated machine with Debian's kernel, at a cable of the test's own network. Its files are made by `guest/disk.sh`.
+//! A QEMU virtual machine with Debian's kernel, attached to the test's private network. `guest/disk.sh` builds its
+//! disk.
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
@@ -10,15 +11,15 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use e2e::eventually;
 
-/// The test's end of the cable, and the machine's.
+/// Addresses of the test's end of the link and of the guest's end.
 pub const GATEWAY: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
 pub const ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 2);
-/// Where `guest/init` takes scripts.
+/// Port on which `guest/init` accepts shell scripts.
 const SHELL_PORT: u16 = 23;
-/// For anything on a processor that is emulated by a loaded one.
+/// Timeout for any step on an emulated CPU of a loaded host.
 pub const TIMEOUT: Duration = Duration::from_secs(180);
 
-/// A process that ends with this.
+/// A child process that is killed when dropped.
 pub struct Process(Child);
 
 impl Process {
@@ -36,13 +37,13 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // Ended already, or ended here.
+        // The process may have exited already.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-/// What a program prints; an error where it fails.
+/// Runs a command and returns its trimmed stdout. Fails if the command fails.
 pub fn output(command: &mut Command) -> Result<String> {
     let output = command.output().with_context(|| format!("{command:?}"))?;
     let printed = String::from_utf8_lossy(&output.stderr);
@@ -54,7 +55,8 @@ fn source(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(path)
 }
 
-/// The folder with kernel and emulator. The first time it takes this machine's own network.
+/// Returns the directory with the kernel and the emulator. The first call downloads them, which needs the host's
+/// network.
 pub fn fetch() -> Result<PathBuf> {
     output(&mut Command::new(source("../../scripts/kernel.sh"))).map(PathBuf::from)
 }
@@ -65,7 +67,7 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// To be called inside of [`e2e::room::apart`].
+    /// Boots the guest. Call it inside [`e2e::isolation::in_private_network`].
     pub fn boot(fetched: &Path, scratch: &Path, kernel_args: &str) -> Result<Machine> {
         let trireme = e2e::cluster::trireme()?;
         let programs = ["trireme", "trireme-shim", "trireme-proxy"];
@@ -112,11 +114,11 @@ impl Machine {
         Ok(machine)
     }
 
-    /// What a script prints there; an error where one of its commands fails.
+    /// Runs a shell script in the guest and returns its output. Fails if any command fails.
     pub fn run(&self, script: &str) -> Result<String> {
         let mut shell = TcpStream::connect((ADDRESS, SHELL_PORT))?;
         shell.set_read_timeout(Some(TIMEOUT))?;
-        // By way of a file, which is all that what it leaves running holds on to.
+        // Redirect output to a file, so that background processes do not keep the connection open.
         let request = format!(
             "(set -e\n{script}\n) </dev/null >/run/said.$$ 2>&1; echo $?; cat /run/said.$$; rm /run/said.$$; exit\n"
         );

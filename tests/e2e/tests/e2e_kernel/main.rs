@@ -1,5 +1,5 @@
-//! What only a distribution's kernel can show: AppArmor, SELinux, NFS and cgroup v2 alone. Debian's runs in an emulator, as the
-//! one node of a cluster whose server is outside.
+//! Features that need a distribution kernel: AppArmor, SELinux, NFS and pure cgroup v2. Debian's kernel runs in an
+//! emulator as the only node of a cluster whose server runs outside it.
 
 mod apparmor;
 mod cgroups;
@@ -37,7 +37,7 @@ fn with_selinux() -> Result<()> {
     )
 }
 
-/// A boot is dear: a part that fails does not keep the others from telling.
+/// Boots a node and runs each part on it. Booting is slow, so the remaining parts still run after a failure.
 fn run_on_emulated_node(kernel_args: &str, setup_script: &str, parts: &[Part]) -> Result<()> {
     let fetched = machine::fetch()?;
     e2e::isolation::in_private_network(|| {

@@ -1,4 +1,4 @@
-//! Volumes of an NFS server, which is the machine's own kernel.
+//! NFS volumes, served by the guest's own kernel.
 
 use anyhow::{Context, Result, ensure};
 use e2e::eventually;
@@ -75,7 +75,7 @@ fn shared(fixture: &Fixture) -> Result<()> {
 fn wait_for_mount_failure(fixture: &Fixture, pod: &str, expected: &str) -> Result<()> {
     let selector = format!("--field-selector=reason=FailedMount,involvedObject.name={pod}");
     let (events, _) = eventually(&format!("{pod} reports why it is waiting"), TIMEOUT, || {
-        // The watch ends by its limit; until then it costs nothing.
+        // The watch runs until its request timeout, and uses no CPU meanwhile.
         let watch = [
             "get",
             "events",
@@ -92,7 +92,7 @@ fn wait_for_mount_failure(fixture: &Fixture, pod: &str, expected: &str) -> Resul
     Ok(())
 }
 
-/// A directory that is not exported, a machine that serves nothing, and one that says nothing at all.
+/// Tests an unexported directory, a host that refuses connections, and a host that drops packets.
 fn unreachable(fixture: &Fixture) -> Result<()> {
     fixture.create("unknown", mounting(export(ADDRESS, "/srv/other")))?;
     fixture.create("refused", mounting(export(GATEWAY, "/srv")))?;
@@ -109,7 +109,8 @@ fn unreachable(fixture: &Fixture) -> Result<()> {
     expect_mount_count(fixture, 1)
 }
 
-/// The server goes away under a pod: others start, the node is measured, and the pod can be deleted.
+/// Stops the NFS server while a pod uses it. Other pods must still start, node statistics must work, and the pod must
+/// be deletable.
 fn server_failure(fixture: &Fixture) -> Result<()> {
     fixture.machine.run("rpc.nfsd 0")?;
     fixture.exec("inline", "ls /data/three >/dev/null 2>&1 &")?;

@@ -1,4 +1,4 @@
-//! Labels of SELinux, under `guest/policy.cil`, which is enforced.
+//! SELinux labels, with `guest/policy.cil` in enforcing mode.
 
 use anyhow::{Context, Result, ensure};
 use e2e::eventually;
@@ -14,7 +14,7 @@ echo SELINUXTYPE=test > /etc/selinux/config";
 const DENIED: &str = "Permission denied";
 const HOST: &str = "system_u:system_r:host_t:s0";
 const CONTAINER: &str = "system_u:system_r:container_t";
-/// Writes to all that a container has of its own, and reads what the node gives it.
+/// Script that writes to every location that a container owns and reads the files that the node provides.
 const USE_ALL: &str = "for it in /x /dev/x /dev/shm/x /dev/termination-log /disk/x /memory/x /part/x /dev/null /dev/ptmx /dev/stderr
     do echo x > $it; done; : > /dev/mqueue/x
     cat /etc/hosts /etc/resolv.conf /var/run/secrets/kubernetes.io/serviceaccount/token >/dev/null
@@ -39,7 +39,8 @@ END"
     fixture.machine.run(&script).map(drop)
 }
 
-/// As Debian 12's policy is: pods run as the node does, unless they ask for more.
+/// Tests a policy without container types, like Debian 12's. Pods run with the node's label unless they request
+/// another.
 fn without_types_for_containers(fixture: &Fixture) -> Result<()> {
     name_types(fixture, "absent_t")?;
     fixture.start("plain", json!({}))?;
@@ -57,7 +58,7 @@ fn without_types_for_containers(fixture: &Fixture) -> Result<()> {
     fixture.expect_confinement("asks", &format!("{CONTAINER}:s0:c1"))
 }
 
-/// A pod with volumes of all sorts, one of them the host's.
+/// Returns a pod spec with volumes of every kind, including a `hostPath`.
 fn with_volumes(options: Value, containers: &[(&str, Value)]) -> Value {
     let mut mounts = ["disk", "memory", "settings", "host"]
         .map(|name| json!({"name": name, "mountPath": format!("/{name}")}))
@@ -74,7 +75,8 @@ fn set_word(fixture: &Fixture, word: &str) -> Result<()> {
     fixture.apply(&json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "settings"}, "data": {"word": word}}))
 }
 
-/// Pods that name nothing have a level each. Answers that of the first, whose `/disk` others find at `/theirs`.
+/// Checks that pods without SELinux options each get their own level. Returns the level of the first pod, whose `/disk`
+/// other pods mount at `/theirs`.
 fn distinct_levels(fixture: &Fixture) -> Result<String> {
     set_word(fixture, "first")?;
     fixture.machine.run("mkdir /host; echo host > /host/file")?;
@@ -111,7 +113,7 @@ fn distinct_levels(fixture: &Fixture) -> Result<String> {
     Ok(level.to_owned())
 }
 
-/// A pod that has the `/disk` of the pod `owner` at `/theirs`.
+/// Returns a pod spec that mounts the `/disk` of the pod `owner` at `/theirs`.
 fn mounting_owner_disk(fixture: &Fixture, options: Value) -> Result<Value> {
     let uid = fixture.field("owner", ".metadata.uid")?;
     let path = format!("{DATA}/pods/{uid}/volumes/kubernetes.io~empty-dir/disk");
@@ -153,7 +155,7 @@ fn explicit_labels(fixture: &Fixture, level_of_owner: &str) -> Result<()> {
     )
 }
 
-/// What a volume holds goes to the pod that has it now; what a link in it leads to does not.
+/// Checks that a volume's content is relabelled for the pod that uses it, but symlink targets are not.
 fn volume_relabelling(fixture: &Fixture) -> Result<()> {
     fixture.machine.run(
         "mkdir -p /volume/below; echo old > /volume/below/file; ln -s /host/file /volume/link",

@@ -1,5 +1,5 @@
-//! The package and the manual: machines with systemd install what `make package` makes, and do what the manual says, command by
-//! command. Then years go by.
+//! Tests the Debian package and the manual. Machines with systemd install the output of `make package` and run the
+//! manual's commands in order. The clock is then advanced by years to test certificate renewal.
 
 mod page;
 
@@ -22,21 +22,21 @@ const MACHINES: [(&str, &str); 4] = [
 
 struct ManualRunner {
     rack: Rack,
-    /// The last one that was printed.
+    /// The most recently printed join token.
     token: String,
-    /// Days that have gone by.
+    /// Number of days by which the clock is advanced.
     day: u32,
 }
 
 impl ManualRunner {
-    /// Does what a block says, on each of its machines with its own address.
+    /// Runs a command block on each of its machines, substituting that machine's address.
     fn run_block(&mut self, block: &Block) -> Result<String> {
         let mut printed = String::new();
         let first = self.rack.address(&block.machines[0])?;
         for machine in &block.machines {
             let own = self.rack.address(machine)?;
             let mut script = block.script.replace("TOKEN", &self.token);
-            // The first server's address is what the others join by.
+            // Replace only `--address`, because the other machines still join at the first server's address.
             if own != first {
                 script = script.replace(&format!("--address {first}"), &format!("--address {own}"));
             }
@@ -55,7 +55,7 @@ impl ManualRunner {
             .try_for_each(|block| self.run_block(block).map(drop))
     }
 
-    /// Waits until so many servers are healthy and the node is ready.
+    /// Waits until this number of servers is healthy and the node is ready.
     fn wait_until_healthy(&mut self, what: &str, servers: usize) -> Result<()> {
         eventually(what, TIMEOUT, || {
             let clock = clock(self.day);
@@ -85,14 +85,14 @@ impl ManualRunner {
     }
 }
 
-/// What sets a program's clock ahead.
+/// Returns environment variables that advance a process's clock by `days`.
 fn clock(days: u32) -> String {
     format!(
         "LD_PRELOAD=/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1 FAKETIME=+{days}d FAKETIME_DONT_FAKE_MONOTONIC=1"
     )
 }
 
-/// The token and the authority in it.
+/// Returns the token and the CA certificate in the service account's Secret.
 fn secret(kubectl: &Kubectl) -> Result<(Value, Value)> {
     let mut object = kubectl.json(&["get", "secret", "robot"])?;
     let mut entry = |name: &str| object["data"][name].take();
@@ -168,7 +168,7 @@ fn all(runner: &mut ManualRunner) -> Result<()> {
                 Ok(())
             })?;
         }
-        // It is good until the last one.
+        // The old kubeconfig stays valid until the last step.
         ensure!(
             old(runner).is_ok() == (step < 2),
             "step {step}: {:?}",
@@ -195,7 +195,7 @@ fn all(runner: &mut ManualRunner) -> Result<()> {
         }
     }
 
-    // Services start by themselves, in order or not.
+    // The services start automatically after both a clean reboot and a power failure.
     runner.rack.reboot("s1")?;
     runner.rack.cut_power("s2")?;
     runner.rack.cut_power("n1")?;
@@ -221,7 +221,7 @@ fn all(runner: &mut ManualRunner) -> Result<()> {
     runner.run_blocks(&recovery.part("Restore a backup")?)?;
     runner.wait_until_healthy("the cluster is restored from the backup", 1)?;
 
-    // The other servers, and then the years: certificates last for one.
+    // Add the other servers again, then advance the clock past the one-year certificate lifetime.
     let machines = read("getting-started/installation.md")?.part("Create the cluster")?;
     for name in ["s2", "s3"] {
         runner.rack.new_disk(name)?;

@@ -1,17 +1,18 @@
-//! The commands of a page of the manual: its `sh` blocks, each of which begins with the machines that it is for.
+//! Extracts the commands from a manual page. Each `sh` block starts with a comment that names the machines to run it
+//! on.
 
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 
 pub struct Page {
-    /// Title and commands of each part between two headings.
+    /// The title and command blocks of each section.
     parts: Vec<(String, Vec<Block>)>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Block {
-    /// Every word of the first comment that is a machine's name.
+    /// The machine names in the block's first comment.
     pub machines: Vec<String>,
     pub script: String,
 }
@@ -53,7 +54,7 @@ impl Page {
         Ok(Page { parts })
     }
 
-    /// The commands below one heading.
+    /// Returns the command blocks of one section.
     pub fn part(&self, title: &str) -> Result<Vec<Block>> {
         let found = self.parts.iter().find(|(own, _)| own == title);
         let (_, blocks) = found.with_context(|| format!("section {title:?} not found"))?;

@@ -1,4 +1,4 @@
-//! What a node answers to those outside of pods: load balancers, administrators, kubectl that attaches.
+//! Node endpoints for external clients: load balancer health checks, the kubelet API and `kubectl attach`.
 
 use std::net::SocketAddr;
 
@@ -50,7 +50,8 @@ pub fn all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
         .map(drop)
 }
 
-/// Without `stdinOnce`, as by `kubectl run --leave-stdin-open`, the end of a client's input is the end of that client alone.
+/// Checks that without `stdinOnce`, as with `kubectl run --leave-stdin-open`, EOF from one client does not close the
+/// container's stdin.
 fn input_stays_open(cluster: &Cluster) -> Result<()> {
     let mut all = String::new();
     for version in e2e::kubectl::VERSIONS {
@@ -105,7 +106,7 @@ fn health_checks(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
     let text = kubectl.fails(&take)?;
     ensure!(text.contains("already allocated"), "{text}");
 
-    // Another proxy's.
+    // Assign the Service to another proxy, so that the node stops serving it.
     kubectl.ok(&[
         "label",
         "service",

@@ -1,4 +1,5 @@
-//! What pods and their users ask for in passing, and get.
+//! Smaller pod features: `kubectl run --rm`, recursive read-only mounts, pod-level resources, AppArmor admission and
+//! token Secrets.
 
 use anyhow::{Context, Result, ensure};
 use e2e::{Cluster, Kubectl, eventually};
@@ -16,8 +17,8 @@ pub fn all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
     secret_token(kubectl)
 }
 
-/// `kubectl run --rm -i` tells what the command wrote, all of it, and once. (Of a command that has ended before kubectl
-/// attaches, kubectl itself shows the log twice, with Kubernetes as here.)
+/// Checks that `kubectl run --rm -i` prints the command's complete output exactly once. If a command exits before
+/// kubectl attaches, kubectl itself prints the log twice, as it does with Kubernetes.
 fn run_and_remove(kubectl: &Kubectl, image: &str) -> Result<()> {
     let runs = [
         ("sleep 1; echo one; echo two", "one\ntwo\n"),
@@ -63,7 +64,7 @@ fn wait_for_termination(kubectl: &Kubectl, name: &str) -> Result<String> {
     Ok(last)
 }
 
-/// Below `/dev` lies a mount of its own.
+/// Tests `recursiveReadOnly` with `/dev`, which has a submount.
 fn recursive_read_only(kubectl: &Kubectl, image: &str) -> Result<()> {
     for (name, wanted, outcome) in [
         ("flat", "Disabled", "Completed"),
@@ -88,7 +89,7 @@ fn recursive_read_only(kubectl: &Kubectl, image: &str) -> Result<()> {
     Ok(())
 }
 
-/// Resources of the pod as a whole bound containers that have none.
+/// Checks that pod-level resources limit containers that have no limits of their own.
 fn pod_level_limits(kubectl: &Kubectl, image: &str) -> Result<()> {
     let manifest = pod(
         "whole",
@@ -105,7 +106,7 @@ fn pod_level_limits(kubectl: &Kubectl, image: &str) -> Result<()> {
     Ok(())
 }
 
-/// A profile that the host cannot enforce keeps the pod from running without it.
+/// Checks that a pod is rejected if the host cannot enforce its AppArmor profile.
 fn unenforceable_apparmor(kubectl: &Kubectl, image: &str) -> Result<()> {
     if std::path::Path::new("/sys/module/apparmor").exists() {
         trireme_skip::skip("rejecting an AppArmor profile requires a host without AppArmor");
@@ -119,7 +120,7 @@ fn unenforceable_apparmor(kubectl: &Kubectl, image: &str) -> Result<()> {
     Ok(())
 }
 
-/// A Secret of the older kind is filled with a token that works.
+/// Checks that a legacy service account token Secret is populated with a valid token.
 fn secret_token(kubectl: &Kubectl) -> Result<()> {
     kubectl.account_with_secret("robot")?;
     let mut token = String::new();

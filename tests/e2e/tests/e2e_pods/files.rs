@@ -1,4 +1,4 @@
-//! What a container finds in its files and variables, and who it is.
+//! A container's view of its volumes, environment variables and user identity.
 
 use anyhow::{Result, ensure};
 use e2e::{Kubectl, eventually};

@@ -1,4 +1,4 @@
-//! What a node does not let pods have: more of its disk than they may, a port that is taken, another way to run.
+//! Limits that a node enforces on pods: ephemeral storage, host port conflicts and unknown runtime handlers.
 
 use anyhow::{Context, Result, ensure};
 use e2e::{Kubectl, eventually};
@@ -56,7 +56,7 @@ spec:
   containers: [{name: c, image: IMAGE, command: [sleep, '1000'], ports: [{containerPort: 81, hostPort: 8099}]}]
 ";
 
-/// Makes the pods; the node needs up to ten seconds to look at their files.
+/// Creates the pods early, because the node takes up to ten seconds to measure their disk usage.
 pub fn create_pods(kubectl: &Kubectl, image: &str) -> Result<()> {
     kubectl.apply(&PODS.replace("IMAGE", image))?;
     Ok(())

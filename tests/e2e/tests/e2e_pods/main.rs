@@ -1,4 +1,4 @@
-//! Pods from a real registry: pulls, secrets, volumes, probes, restarts, limits, exec, DNS.
+//! Pods from a real registry: image pulls, Secrets, volumes, probes, restarts, limits, exec and DNS.
 
 mod external_clients;
 mod features;
@@ -71,7 +71,7 @@ fn pods_run_as_specified() -> Result<()> {
     cluster.down()
 }
 
-/// On every node, what Docker does to a machine: all that is forwarded is dropped, unless somebody says otherwise.
+/// Sets the `FORWARD` policy to drop on every node, as Docker does on a host.
 fn drop_forwarded_traffic(cluster: &Cluster) -> Result<()> {
     let rules = "add table ip filter; add chain ip filter FORWARD { type filter hook forward priority 0; policy drop; }";
     for node in ["node-1", "node-2"] {
@@ -104,12 +104,12 @@ fn wait_until_ready(kubectl: &Kubectl, pod: &str) -> Result<()> {
     Ok(())
 }
 
-/// What a script writes in the pod's container `main`.
+/// Runs a script in the pod's `main` container and returns its output.
 fn exec_script(kubectl: &Kubectl, pod: &str, script: &str) -> Result<String> {
     kubectl.ok(&["exec", pod, "-c", "main", "--", "sh", "-c", script])
 }
 
-/// What `kubectl get pod` shows in its STATUS column.
+/// Returns the STATUS column of `kubectl get pod`.
 fn status_column(kubectl: &Kubectl, pod: &str) -> Result<String> {
     let line = kubectl.ok(&["get", "pod", pod, "--no-headers"])?;
     Ok(line
@@ -120,7 +120,7 @@ fn status_column(kubectl: &Kubectl, pod: &str) -> Result<String> {
 }
 
 fn pulls(kubectl: &Kubectl, image: &str, private: &str, host: &str) -> Result<()> {
-    // Through a mirror, under a name that no DNS knows.
+    // Pull through a mirror, under a registry name that does not resolve.
     let (_, path) = image.split_once('/').context("host/path")?;
     kubectl.apply(&pod(
         "mirrored",
@@ -130,7 +130,7 @@ fn pulls(kubectl: &Kubectl, image: &str, private: &str, host: &str) -> Result<()
     ))?;
     wait_until_ready(kubectl, "mirrored")?;
 
-    // Without the secret: the registry's words. With it: it runs.
+    // Without the pull Secret, the pod reports the registry's error. With it, the pod runs.
     kubectl.apply(&pod("denied", private, "sleep 1000", ""))?;
     eventually("the unauthorized pull is reported", TIMEOUT, || {
         let status = status_column(kubectl, "denied")?;
@@ -185,7 +185,7 @@ fn pulls(kubectl: &Kubectl, image: &str, private: &str, host: &str) -> Result<()
     Ok(())
 }
 
-/// Two containers share network, IPC, host name and a volume; an init container goes first.
+/// Checks that two containers share the network, IPC, hostname and a volume, and that an init container runs first.
 fn shared_namespaces(kubectl: &Kubectl, image: &str) -> Result<()> {
     kubectl.apply(&format!(
         "apiVersion: v1
@@ -293,7 +293,7 @@ spec:
     Ok(())
 }
 
-/// A pod sets what is its own, and nothing of the machine's.
+/// Checks that a pod can set its namespaced sysctls, but not the host's.
 fn sysctls(kubectl: &Kubectl, image: &str) -> Result<()> {
     let with_sysctl = |pod_name: &str, name: &str| {
         let context = format!("  securityContext: {{sysctls: [{{name: {name}, value: \"1\"}}]}}\n");
@@ -491,7 +491,7 @@ fn exec(kubectl: &Kubectl, image: &str) -> Result<()> {
     );
     let echoed = kubectl.with_input(&["exec", "-i", "shell", "--", "cat"], "through and back")?;
     ensure!(echoed.stdout == b"through and back", "{echoed:?}");
-    // With a terminal: script(1) gives kubectl one.
+    // Test with a TTY, which script(1) provides to kubectl.
     let program = kubectl.command(&[
         "exec",
         "-it",
@@ -520,7 +520,8 @@ fn exec(kubectl: &Kubectl, image: &str) -> Result<()> {
     Ok(())
 }
 
-/// Who takes his time gets everything, though the command has long ended: over SPDY (the oldest kubectl) and WebSocket.
+/// Checks that a slow client receives all exec output even after the command has exited, over SPDY (the oldest kubectl)
+/// and WebSocket.
 fn slow_readers(cluster: &Cluster, image: &str) -> Result<()> {
     const BYTES: usize = 3_000_000;
     const PAUSE: Duration = Duration::from_secs(12);
@@ -547,7 +548,7 @@ fn slow_readers(cluster: &Cluster, image: &str) -> Result<()> {
     Ok(())
 }
 
-/// ClusterIP, headless, ExternalName and search paths, between pods on both nodes.
+/// Checks ClusterIP, headless and ExternalName Services and DNS search paths, between pods on both nodes.
 fn names_and_services(kubectl: &Kubectl, image: &str) -> Result<()> {
     let mut manifest = String::new();
     for node in ["node-1", "node-2"] {
@@ -590,8 +591,8 @@ spec: {type: ExternalName, externalName: pages.default.svc.cluster.local}
     for name in ["web-node-1", "web-node-2", "asks"] {
         wait_until_ready(kubectl, name)?;
     }
-    // getent resolves by the pod's resolv.conf, search path and all; a static wget would ask glibc for
-    // names too, and crash.
+    // Resolve with `getent`, which uses the pod's `resolv.conf` and search path. A static wget would crash in glibc's
+    // resolver.
     let fetch = |name: &str| {
         let script = format!(
             "a=$(getent ahostsv4 {name} | head -n 1 | cut -d ' ' -f 1); [ -n \"$a\" ] && printf 'GET / HTTP/1.0\\r\\n\\r\\n' | nc -w 3 $a 80"
@@ -651,7 +652,7 @@ spec: {type: ExternalName, externalName: pages.default.svc.cluster.local}
     Ok(())
 }
 
-/// SIGTERM, the grace period, then SIGKILL.
+/// Checks graceful termination: SIGTERM, the grace period, then SIGKILL.
 fn graceful_termination(kubectl: &Kubectl, image: &str) -> Result<()> {
     kubectl.apply(&pod(
         "polite",
@@ -666,7 +667,7 @@ fn graceful_termination(kubectl: &Kubectl, image: &str) -> Result<()> {
         .stdout(Stdio::piped())
         .spawn()?;
     let mut stdout = follow.stdout.take().context("piped")?;
-    // With its first word the trap is set, and the log is followed.
+    // The first byte of the log shows that the trap is set and that the log is being followed.
     std::io::Read::read_exact(&mut stdout, &mut [0])?;
     kubectl.ok(&["delete", "pod", "polite"])?;
     let text = std::io::read_to_string(stdout)?;
@@ -697,7 +698,7 @@ fn graceful_termination(kubectl: &Kubectl, image: &str) -> Result<()> {
     Ok(())
 }
 
-/// The Python client creates, watches and deletes a pod; it reaches its port and its log over WebSockets.
+/// Checks that the Python client can create, watch and delete a pod, and reach its port and log over WebSocket.
 fn python(kubectl: &Kubectl) -> Result<()> {
     let output = std::process::Command::new(e2e::kubectl::peers().join("python/bin/python"))
         .args(["-c", include_str!("pods.py")])
@@ -726,7 +727,7 @@ fn python(kubectl: &Kubectl) -> Result<()> {
     Ok(())
 }
 
-/// A pod of one container that runs a shell command; `more` is added to its spec.
+/// Returns a pod with one container that runs a shell command. `more` is added to its spec.
 fn pod(name: &str, image: &str, command: &str, more: &str) -> String {
     format!(
         "apiVersion: v1

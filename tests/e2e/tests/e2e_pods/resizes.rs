@@ -1,4 +1,4 @@
-//! Pods that get more or less while they run.
+//! In-place pod resize.
 
 use std::path::Path;
 use std::process::Command;
@@ -75,7 +75,7 @@ fn status(kubectl: &Kubectl, container: &str) -> Result<Value> {
         .with_context(|| format!("no {container} in {pod}"))
 }
 
-/// What the conditions of its name say: reason and message.
+/// Returns the reason and message of the named pod condition.
 fn condition(kubectl: &Kubectl, name: &str) -> Result<Option<(String, String)>> {
     let pod = kubectl.json(&["get", "pod", "grows"])?;
     let all = pod["status"]["conditions"].as_array();
@@ -84,7 +84,7 @@ fn condition(kubectl: &Kubectl, name: &str) -> Result<Option<(String, String)>> 
     Ok(found.map(|it| (text(&it["reason"]), text(&it["message"]))))
 }
 
-/// Microseconds of CPU that the kernel lets the container have in a tenth of a second.
+/// Returns the container's CFS quota, in microseconds of CPU per 100 ms.
 fn quota(status: &Value) -> Result<String> {
     let id = status["containerID"]
         .as_str()
@@ -116,7 +116,7 @@ fn wait_until_applied(kubectl: &Kubectl, cpu: &str, quota_us: &str) -> Result<()
     .map(drop)
 }
 
-/// By a patch, by an editor, and by a client that knows nothing of it.
+/// Resizes without a restart: by patch, by `kubectl edit`, and with a kubectl that predates the subresource.
 fn without_restart(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
     let before = status(kubectl, "main")?;
     ensure!(quota(&before)? == "20000", "{}", quota(&before)?);
@@ -135,7 +135,7 @@ fn without_restart(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
     ensure!(edited.status.success(), "{text}");
     wait_until_applied(kubectl, "400m", "40000")?;
     let old = cluster.kubectl(e2e::kubectl::VERSIONS[0])?;
-    // Until nobody writes between the two.
+    // Retry if another write lands between the read and the replace.
     eventually("the update succeeds", TIMEOUT, || {
         let mut pod = old.json(&["get", "pod", "grows"])?;
         pod["spec"]["containers"][0]["resources"]["limits"]["cpu"] = "500m".into();
@@ -150,7 +150,7 @@ fn without_restart(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
     let after = status(kubectl, "main")?;
     ensure!(after["containerID"] == before["containerID"], "{after}");
     ensure!(after["allocatedResources"]["cpu"] == "150m", "{after}");
-    // The other way is closed.
+    // Resources cannot be changed without the `resize` subresource.
     let patch = r#"{"spec":{"containers":[{"name":"main","resources":{"limits":{"cpu":"1"}}}]}}"#;
     let text = kubectl.fails(&["patch", "pod", "grows", "-p", patch])?;
     ensure!(text.contains("pod updates may not change fields"), "{text}");
@@ -178,7 +178,7 @@ fn with_restart(kubectl: &Kubectl) -> Result<()> {
     Ok(())
 }
 
-/// What is in use is not taken away; the pod goes on as it is.
+/// Checks that a memory limit below current usage is not applied, and that the pod keeps running.
 fn below_usage(kubectl: &Kubectl) -> Result<()> {
     let less = json!({"requests": {"memory": "8Mi"}, "limits": {"memory": "8Mi"}});
     patch(kubectl, "main", less)?;
@@ -202,7 +202,7 @@ fn below_usage(kubectl: &Kubectl) -> Result<()> {
     Ok(())
 }
 
-/// More than there is, and more than there is now.
+/// Tests an infeasible resize (above node capacity) and a deferred one (above free capacity).
 fn insufficient_capacity(kubectl: &Kubectl) -> Result<()> {
     let pending = |reason: &str, expected: &str| {
         eventually(reason, TIMEOUT, || {
@@ -239,7 +239,7 @@ fn insufficient_capacity(kubectl: &Kubectl) -> Result<()> {
     Ok(())
 }
 
-/// What was granted is there after an agent's end, and for the next instance of a container.
+/// Checks that allocated resources survive an agent restart and apply to the container's next instance.
 pub fn after_a_restart(cluster: &mut Cluster, kubectl: &Kubectl, arguments: &[&str]) -> Result<()> {
     patch(
         kubectl,

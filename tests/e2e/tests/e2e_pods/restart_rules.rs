@@ -1,4 +1,4 @@
-//! Containers' own rules for restarts, and what may be said and changed of a pod.
+//! Container restart rules, and validation of pod specs and their updates.
 
 use anyhow::{Result, ensure};
 use e2e::{Kubectl, eventually};
@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use crate::{TIMEOUT, pod};
 
-/// It fails until its init container has run twice.
+/// A pod whose main container fails until its init container has run twice.
 const RULED: &str = "apiVersion: v1
 kind: Pod
 metadata: {name: ruled}
@@ -37,11 +37,11 @@ pub fn all(kubectl: &Kubectl, image: &str) -> Result<()> {
             &json!({"spec": spec}).to_string(),
         ])
     };
-    // At its gate it may get fewer nodes to choose from, and no more.
+    // While the pod has a scheduling gate, its node selection may be narrowed but not widened.
     change(json!({"nodeSelector": {"kubernetes.io/os": "linux"}}))?;
     ensure!(change(json!({"nodeSelector": null})).is_err());
     change(json!({"schedulingGates": null}))?;
-    // Those that the cluster gave it stay.
+    // The default tolerations that admission added are preserved.
     change(json!({"tolerations": [{"key": "mine", "operator": "Exists"}]}))?;
     eventually("all containers of the pod have restarted", TIMEOUT, || {
         let status = &kubectl.json(&["get", "pod", "ruled"])?["status"];

@@ -1,4 +1,4 @@
-//! Pods that a node runs from files, with servers and without.
+//! Static pods, with and without a reachable server.
 
 use std::path::{Path, PathBuf};
 
@@ -12,7 +12,7 @@ use super::{TIMEOUT, pod, wait_until_ready};
 
 const NAME: &str = "static-node-1";
 
-/// Where node-1 looks, and where it keeps what its pods say.
+/// Returns the static manifest directory and the pod directory of node-1.
 fn directories(cluster: &Cluster) -> Result<(PathBuf, PathBuf)> {
     let data = cluster.machine("node-1")?["data"].clone();
     let data = Path::new(data.as_str().context("machine has no data directory")?).to_path_buf();
@@ -55,7 +55,7 @@ pub fn all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
         ensure!(told.contains("Started container main"), "{told}");
     }
 
-    // Only its mirror is the API's to delete.
+    // Deleting through the API removes only the mirror pod.
     kubectl.ok(&["delete", "pod", NAME])?;
     let container = |pod: &Value| pod["status"]["containerStatuses"][0]["containerID"].clone();
     eventually("the mirror pod is recreated", TIMEOUT, || {
@@ -68,7 +68,7 @@ pub fn all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
         Ok(())
     })?;
 
-    // As an editor on Windows saves it.
+    // Save as UTF-16 with CRLF line endings, as a Windows editor would.
     let text = format!("\u{feff}{}", manifest("static", image, "second")).replace('\n', "\r\n");
     let wide: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
     std::fs::write(&file, wide)?;
@@ -100,7 +100,7 @@ pub fn all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
     Ok(())
 }
 
-/// Whether a pod of the node has written the line.
+/// Checks that a pod on the node has logged `line`.
 fn expect_logged(pods: &Path, line: &str) -> Result<()> {
     for pod in std::fs::read_dir(pods)? {
         let log = pod?.path().join("logs/main/0.log");
@@ -112,7 +112,7 @@ fn expect_logged(pods: &Path, line: &str) -> Result<()> {
     anyhow::bail!("no pod has logged {line:?}")
 }
 
-/// No server answers: what a node has from files begins, ends, and begins with the node's own start.
+/// Checks that static pods start and stop while the server is unresponsive, including after an agent restart.
 pub fn without_servers(
     cluster: &mut Cluster,
     kubectl: &Kubectl,

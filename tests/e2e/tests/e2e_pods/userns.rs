@@ -1,4 +1,4 @@
-//! Pods with users of their own: all that others have, they have too.
+//! Pods with user namespaces (`hostUsers: false`) support the same features as other pods.
 
 use anyhow::{Context, Result, ensure};
 use e2e::{Cluster, Kubectl, eventually};

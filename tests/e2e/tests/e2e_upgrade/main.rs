@@ -1,5 +1,5 @@
-//! Today's program beside the released one: it opens what that has stored, and the two take each other's place in a
-//! cluster that serves meanwhile.
+//! Upgrade and rollback between released binaries and the current one: opening recorded stores, and rolling replacement
+//! in a cluster under load.
 
 mod recorded;
 mod rolling;
@@ -14,7 +14,7 @@ use e2e::release::{self, FIRST, LATEST};
 use e2e::servers::Servers;
 use e2e::{Cluster, Kubectl, isolation};
 
-/// Pods on a loaded machine.
+/// Timeout for pods on a loaded host.
 const TIMEOUT: Duration = Duration::from_secs(90);
 const KUBECTL: &str = "1.37";
 
@@ -23,8 +23,8 @@ fn scratch() -> Result<tempfile::TempDir> {
     Ok(builder.prefix("trireme-e2e-").tempdir_in("/var/tmp")?)
 }
 
-/// The released program's store is opened by today's, by the released one again, and by today's once more; each finds
-/// all that was there, with what the others wrote.
+/// A recorded store is opened by the current binary, then by the released one, then by the current one again. Each must
+/// find all objects, including those that the others wrote.
 #[test]
 fn recorded_store_survives_upgrade_and_rollback() -> Result<()> {
     for commit in [FIRST, LATEST] {
@@ -38,7 +38,7 @@ fn recorded_store_survives_upgrade_and_rollback() -> Result<()> {
         if let Some(released) = release::program(commit, scratch.path(), shows)? {
             binaries.extend([(commit, released), ("current", trireme()?)]);
         }
-        // Its machines have the addresses that it was written with, which others may have on this machine.
+        // The store has fixed machine addresses, which other clusters on this host may be using.
         isolation::in_private_network(move || {
             recorded::open(commit, Cluster::unstarted(scratch), stored, &binaries)
         })?;
@@ -56,9 +56,9 @@ fn recorded_backup_restores_completely() -> Result<()> {
     isolation::in_private_network(|| recorded::restore(&backup, stored, scratch.path()))
 }
 
-/// Servers of both programs are one cluster: one after the other is replaced by today's program, in every order, and
-/// back again, while clients write and watch. A node's agent of either program works beside servers of the other, and
-/// its pods outlive all of it.
+/// Servers of both versions form one cluster. They are upgraded one at a time in every order, and rolled back, while
+/// clients write and watch. A node agent of either version works with servers of the other, and its pods are never
+/// restarted.
 #[test]
 fn rolling_upgrade_and_rollback_in_every_order() -> Result<()> {
     let shows = "that servers of both versions form one cluster and can be replaced in every order";
@@ -70,7 +70,7 @@ fn rolling_upgrade_and_rollback_in_every_order() -> Result<()> {
     )
 }
 
-/// The same rolling upgrade and rollback from the latest release.
+/// Runs the rolling upgrade and rollback from the latest release.
 #[test]
 #[ignore = "repeats 36 restarts with another release; scripts/test.sh long runs it"]
 fn rolling_upgrade_and_rollback_from_latest_release() -> Result<()> {
@@ -79,7 +79,7 @@ fn rolling_upgrade_and_rollback_from_latest_release() -> Result<()> {
     MixedCluster::run(LATEST, shows, &size, rolling::in_every_order)
 }
 
-/// A server that was away for longer than the log goes back is sent the state by one of the other program.
+/// A server that is behind the compacted log receives a snapshot from a server of the other version.
 #[test]
 #[ignore = "writes half a gigabyte; scripts/test.sh long runs it"]
 fn snapshots_install_across_versions() -> Result<()> {
@@ -92,7 +92,7 @@ fn snapshots_install_across_versions() -> Result<()> {
     )
 }
 
-/// A cluster that the released program began, and both programs.
+/// A cluster bootstrapped by the released binary, and the paths of both binaries.
 struct MixedCluster<'a> {
     cluster: &'a Cluster,
     kubectl: Kubectl,
@@ -102,8 +102,8 @@ struct MixedCluster<'a> {
 }
 
 impl MixedCluster<'_> {
-    /// Starts the cluster, and ends it after `test`. Where there is no released program, says that it does not show what
-    /// it `shows`.
+    /// Starts the cluster, runs `test` and stops the cluster. If the released binary is missing, reports that the check
+    /// described by `shows` is skipped.
     fn run(
         commit: &str,
         shows: &str,
@@ -127,7 +127,7 @@ impl MixedCluster<'_> {
         cluster.down()
     }
 
-    /// host:port of a server's own API.
+    /// Returns the `host:port` of a server's API.
     fn address(&self, server: &str) -> Result<String> {
         let address = self.cluster.machine(server)?["address"].clone();
         Ok(format!(

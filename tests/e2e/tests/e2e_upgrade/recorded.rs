@@ -1,4 +1,4 @@
-//! The store that the released program left, opened by one program after the other.
+//! Opens a store recorded by a release with a sequence of binaries, and restores a recorded backup.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ use e2e::{Cluster, Kubectl, eventually};
 
 use crate::{KUBECTL, TIMEOUT};
 
-/// Opens it by each of the programs in turn, which adds, changes and deletes.
+/// Opens the store with each binary in turn. Each verifies all objects, then creates, updates and deletes some.
 pub fn open(
     commit: &str,
     mut cluster: Cluster,
@@ -78,7 +78,7 @@ fn expect_objects(kubectl: &Kubectl, expected: &BTreeSet<StoredObject>) -> Resul
     Ok(())
 }
 
-/// Creates, updates and a deletion.
+/// Creates two objects, updates three and deletes one.
 fn change(kubectl: &Kubectl, turn: usize, expected: &mut BTreeSet<StoredObject>) -> Result<()> {
     for number in 0..2 {
         let fresh = format!("fresh-{turn}-{number}");

@@ -1,4 +1,4 @@
-//! Servers and a node's agent of both programs in one cluster, replaced by each other while clients write and watch.
+//! Rolling upgrades and rollbacks of the servers and a node agent, while clients write and watch.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -13,7 +13,7 @@ use trireme_check::{durability, watch};
 
 use crate::{MixedCluster, TIMEOUT};
 
-/// Of the leader, and of the two followers, in every order.
+/// All replacement orders of the leader (0) and the two followers.
 const ORDERS: [[usize; 3]; 6] = [
     [0, 1, 2],
     [1, 0, 2],
@@ -23,19 +23,19 @@ const ORDERS: [[usize; 3]; 6] = [
     [2, 1, 0],
 ];
 const NAMESPACE: &str = "stream";
-/// Two writers: several writes are on their way at any moment.
+/// Two writers, so that writes are concurrent.
 const WRITERS: [&str; 2] = ["a", "b"];
-/// Of each writer between its writes, so that the servers' own work has its share of a small machine.
+/// Pause between each writer's writes, which leaves CPU for the servers on a small host.
 const WRITE_PAUSE: Duration = Duration::from_millis(5);
-/// What a leader's loss costs a write, in the median, as in e2e_failures.
+/// Limit for the median write stall during a leader change, the same as in `e2e_failures`.
 const MAX_MEDIAN_STALL: Duration = Duration::from_secs(1);
-/// And never more than a few elections on a loaded machine.
+/// Limit for the longest write stall: a few elections on a loaded host.
 const MAX_STALL: Duration = Duration::from_secs(5);
-/// The released program, asked to end, hears no more of the others at once, and lets the writes that it has at that
-/// moment wait so long for them.
+/// Extra stall allowed for the released binary. On SIGTERM it stops receiving from its peers immediately, so its
+/// in-flight writes wait this long.
 const RELEASED_DRAIN: Duration = Duration::from_secs(3);
 
-/// How a server's process ended, and what clients felt of it.
+/// One server replacement: how the process was stopped, and the effect on clients.
 struct Replacement {
     how: StopMode,
     took: Duration,
@@ -70,7 +70,7 @@ impl MixedCluster<'_> {
         let mut watches = Vec::new();
         let mut writers = Vec::new();
         for writer in WRITERS {
-            // One by the address of the whole cluster, and one that stays with each server.
+            // Start one watch through the load balancer, and one pinned to each server.
             watches.push(Watch::start("cluster", &rest, NAMESPACE, writer, after));
             for server in ["server-1", "server-2", "server-3"] {
                 let own = stream::at(&rest, &self.address(server)?);
@@ -89,7 +89,7 @@ impl MixedCluster<'_> {
 
         let mut replaced = Vec::new();
         for (number, order) in ORDERS.iter().enumerate() {
-            // Killed at other times: faster, and what it leaves behind is what a crash leaves.
+            // After the first order, use SIGKILL. It is faster, and also tests upgrading after a crash.
             let how = match number {
                 0 => StopMode::ReleasedTerminated,
                 _ => StopMode::ReleasedKilled,
@@ -118,8 +118,7 @@ impl MixedCluster<'_> {
         check_write_stalls(&replaced)
     }
 
-    /// Replaces all servers by the other program, one by one, in an order of the leader and its followers as they are
-    /// now.
+    /// Replaces each server with the other binary. `order` indexes the current leader and followers.
     fn replace_all(
         &self,
         how: StopMode,
@@ -152,11 +151,11 @@ impl MixedCluster<'_> {
         Ok(())
     }
 
-    /// A machine that has lost its disk enters the group anew with `program`, by servers that all run `others`, and then
-    /// runs that, too.
+    /// Wipes a server and rejoins it with `program` while all other servers run `others`. Then switches it to `others`
+    /// too.
     fn rejoin_wiped_server(&self, what: &str, program: &Path, others: &Path) -> Result<()> {
         let begin = Instant::now();
-        // The last one does not lead, nor is it the one that began the cluster.
+        // Pick a server that is neither the leader nor the bootstrap server.
         let mut names = self.servers.leader_first()?;
         names.retain(|name| name != "server-1");
         let name = names.last().context("there is no follower")?;
@@ -175,8 +174,8 @@ impl MixedCluster<'_> {
         Ok(())
     }
 
-    /// The agent that runs starts a pod beside servers of the other program, then `program` takes its place and does,
-    /// too.
+    /// Starts a pod with the running agent against servers of the other version, then replaces the agent with `program`
+    /// and starts another.
     fn replace_agent(&self, running: &str, next: &str, program: &Path) -> Result<()> {
         let begin = Instant::now();
         self.pod(&format!("by-{running}"))?;
@@ -190,7 +189,7 @@ impl MixedCluster<'_> {
         Ok(())
     }
 
-    /// Runs a pod until it is ready; its logs are read through a server and the agent.
+    /// Runs a pod until it is ready, and reads its logs through a server and the agent.
     fn pod(&self, name: &str) -> Result<()> {
         let image = "--image=trireme.local/hello";
         self.kubectl
@@ -207,7 +206,8 @@ impl MixedCluster<'_> {
         Ok(())
     }
 
-    /// Every acknowledged write is there, and every watch was told of each once, in order.
+    /// Checks that every acknowledged write is stored, and that every watch received each one exactly once and in
+    /// order.
     fn check_history(&self, acknowledged: &[Vec<Acknowledged>], watches: Vec<Watch>) -> Result<()> {
         let all = acknowledged.iter().flatten().map(|one| one.write.clone());
         let writes: Vec<watch::Write> = all.collect();
@@ -235,7 +235,7 @@ impl MixedCluster<'_> {
         let mut sessions = 0;
         let count = watches.len();
         for (number, watch) in watches.into_iter().enumerate() {
-            // Each follows one writer; revisions of the other are none of its business.
+            // Each watch covers one writer, so wait only for that writer's last revision.
             let own = &acknowledged[number / (count / acknowledged.len())];
             let end = own.last().context("a writer wrote nothing")?.write.revision;
             let record = watch.finish(end)?;
@@ -289,7 +289,7 @@ fn check_write_stalls(replaced: &[Replacement]) -> Result<()> {
     Ok(())
 }
 
-/// By name: uid, container ids and restart counts.
+/// Returns the UID, container IDs and restart counts of each pod, keyed by name.
 fn pods_of(kubectl: &Kubectl, selector: &str) -> Result<BTreeMap<String, String>> {
     let pods = kubectl.json(&["get", "pods", "-l", selector])?;
     let mut found = BTreeMap::new();

@@ -1,4 +1,5 @@
-//! A server that comes back as the other program, after the others have forgotten what it lacks.
+//! Snapshot install across versions: a server restarts with the other binary after its peers have compacted the log
+//! entries that it lacks.
 
 use std::path::Path;
 use std::time::Instant;
@@ -10,7 +11,7 @@ use serde_json::json;
 
 use crate::{MixedCluster, TIMEOUT};
 
-/// What is written while a server is away: more than the log keeps (server/raft: `log_bytes`).
+/// Objects written while a server is down. Together they exceed the retained Raft log (`log_bytes` in `server/raft`).
 const BULK_OBJECTS: usize = 800;
 const BULK_OBJECT_BYTES: usize = 256 << 10;
 const WRITERS: usize = 4;
@@ -30,7 +31,7 @@ pub fn both_ways(mixed: &MixedCluster) -> Result<()> {
     mixed.check_snapshot_install(&names[2], mixed.released, "again")
 }
 
-/// One writer's share. Servers with as much to do may be slow, and then do not know how a write ended.
+/// Writes one writer's share of the objects. It retries, because overloaded servers may return an unknown outcome.
 fn write_bulk(rest: &Rest, prefix: &str, first: usize) -> Result<()> {
     for number in (first..BULK_OBJECTS).step_by(WRITERS) {
         let value = format!("{}{number}", "0".repeat(BULK_OBJECT_BYTES));
@@ -46,7 +47,8 @@ fn write_bulk(rest: &Rest, prefix: &str, first: usize) -> Result<()> {
 }
 
 impl MixedCluster<'_> {
-    /// Writes much while a server is away, which then goes on with `program`.
+    /// Stops a server, writes enough to compact the log, restarts it with `program`, and checks that it installs a
+    /// snapshot.
     fn check_snapshot_install(&self, name: &str, program: &Path, prefix: &str) -> Result<()> {
         let before = self.state_column_family(name)?;
         let args = self.cluster.stop_machine(name, Signal::SIGTERM)?;
@@ -70,7 +72,7 @@ impl MixedCluster<'_> {
         let own = stream::at(rest, &self.address(name)?);
         for number in [0, BULK_OBJECTS / 2, BULK_OBJECTS - 1] {
             let path = format!("{OBJECTS}/{prefix}-{number}?resourceVersion=0");
-            // It may be applying the last ones still.
+            // The server may still be applying the last entries.
             eventually(
                 "the server has the objects written while it was down",
                 TIMEOUT,
@@ -95,7 +97,8 @@ impl MixedCluster<'_> {
         Ok(())
     }
 
-    /// The column family that holds a server's state, by RocksDB's newest options: a snapshot makes a new one.
+    /// Returns the column family with a server's state, from RocksDB's newest options file. Installing a snapshot
+    /// creates a new one.
     fn state_column_family(&self, name: &str) -> Result<String> {
         let store = self.cluster.data().join(name).join("store/db");
         let mut options = Vec::new();

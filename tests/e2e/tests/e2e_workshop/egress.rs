@@ -1,4 +1,4 @@
-//! Services outside the mesh, and what a workload may see.
+//! Egress to services outside the mesh, and Sidecar scoping.
 
 use anyhow::{Result, ensure};
 use e2e::{ExternalHost, eventually};
@@ -15,7 +15,7 @@ fn expect_status(workshop: &Workshop, path: &str, status: u16) -> Result<String>
     Ok(body)
 }
 
-/// Anything outside may be called, then only what a ServiceEntry names.
+/// Checks that all external hosts are reachable by default, and only those with a ServiceEntry under `REGISTRY_ONLY`.
 pub fn service_entry(workshop: &Workshop, outside: &ExternalHost) -> Result<()> {
     let body = expect_status(workshop, "/call/other.example/", 200)?;
     ensure!(body == "outside as other.example\n", "{body}");
@@ -43,7 +43,7 @@ pub fn service_entry(workshop: &Workshop, outside: &ExternalHost) -> Result<()> 
     Ok(())
 }
 
-/// The Sidecar kind takes a namespace's services out of scope.
+/// Checks that a Sidecar resource removes another namespace's Services from scope.
 pub fn sidecar(workshop: &Workshop) -> Result<()> {
     workshop.apply("prod-apis")?;
     workshop.wait_for_rollout("prod-apis", "prices")?;

@@ -1,4 +1,5 @@
-//! Somebody outside who signs tokens, shows his keys, and judges requests: those with `x-word: please` may pass.
+//! An external JWT issuer with a JWKS endpoint. It also acts as an ext_authz server that allows requests with `x-word:
+//! please`.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
@@ -17,7 +18,7 @@ const PORT: u16 = 8000;
 pub struct Issuer {
     pub url: String,
     keys: [KeyPair; 2],
-    /// Which of them he signs by, and shows.
+    /// Index of the key that is used for signing and is published.
     current: AtomicUsize,
 }
 
@@ -30,7 +31,7 @@ impl Issuer {
             current: AtomicUsize::new(0),
         });
         let (listener, serving) = (outside.listen(PORT)?, issuer.clone());
-        // Ends with the test's process.
+        // The thread runs until the test process exits.
         std::thread::spawn(move || {
             while let Ok((stream, _)) = listener.accept() {
                 let serving = serving.clone();
@@ -48,7 +49,7 @@ impl Issuer {
         self.current.fetch_xor(1, Ordering::SeqCst);
     }
 
-    /// As the header Authorization has it.
+    /// Signs the claims and returns the value for an `Authorization` header.
     pub fn bearer(&self, claims: Value) -> Result<String> {
         let signed = [json!({"alg": "EdDSA"}), claims]
             .map(|it| URL_SAFE_NO_PAD.encode(it.to_string()))

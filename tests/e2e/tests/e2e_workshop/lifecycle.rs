@@ -1,4 +1,4 @@
-//! The proxy's life beside the application's.
+//! Sidecar lifecycle: injection, Jobs, crashes, rollouts and control plane loss.
 
 use std::os::unix::fs::MetadataExt;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,8 +17,7 @@ fn status<'a>(pod: &'a Value, list: &str, container: &str) -> Option<&'a Value> 
     statuses.find(|status| status["name"] == container)
 }
 
-/// Pods in a labelled namespace get a proxy, which is ready before the application starts; others and
-/// those that ask for none do not.
+/// Checks that pods in a labelled namespace get a sidecar that starts before the application, unless they opt out.
 pub fn injection(workshop: &Workshop) -> Result<()> {
     let pod = workshop.pod("app=service-a")?;
     let line = workshop
@@ -50,7 +49,7 @@ pub fn injection(workshop: &Workshop) -> Result<()> {
     Ok(())
 }
 
-/// A pod that ends by itself is complete although its proxy would go on.
+/// Checks that a pod completes when its application exits, even though the sidecar would keep running.
 pub fn job(workshop: &Workshop, busybox: &str) -> Result<()> {
     let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../manifests/job.yaml");
     let text = std::fs::read_to_string(path)?.replace("IMAGE", busybox);
@@ -84,7 +83,7 @@ pub fn job(workshop: &Workshop, busybox: &str) -> Result<()> {
     Ok(())
 }
 
-/// The process of the pod's proxy: in the pod's network namespace, by its name.
+/// Returns the PID of the pod's sidecar, found by network namespace and command name.
 fn proxy_process(workshop: &Workshop, pod: &Pod) -> Result<i32> {
     let file = workshop
         .cluster
@@ -108,7 +107,7 @@ fn proxy_process(workshop: &Workshop, pod: &Pod) -> Result<i32> {
     bail!("no proxy runs in {}", file.display())
 }
 
-/// A killed proxy is started again; the application does not notice but for the moment.
+/// Checks that a killed sidecar restarts without restarting the application.
 pub fn proxy_crash(workshop: &Workshop) -> Result<()> {
     workshop.reset()?;
     let pod = workshop.pod("app=hello,version=v1")?;
@@ -132,7 +131,7 @@ pub fn proxy_crash(workshop: &Workshop) -> Result<()> {
     Ok(())
 }
 
-/// Calls all the time while `change` runs, and requires that every request is answered.
+/// Sends requests continuously while `change` runs, and checks that all succeed.
 fn under_load(
     workshop: &Workshop,
     what: &str,
@@ -175,8 +174,8 @@ fn under_load(
     })
 }
 
-/// Routes and subsets change twenty times under load, and every request is answered. No change takes a
-/// subset away that a route still leads to: that would be the author's own gap.
+/// Changes routes and subsets twenty times under load, and checks that no request fails. No change removes a subset
+/// that a route still uses, which would be a configuration error.
 pub fn swap_under_load(workshop: &Workshop) -> Result<()> {
     workshop.reset()?;
     let change = || -> Result<()> {
@@ -198,7 +197,8 @@ pub fn swap_under_load(workshop: &Workshop) -> Result<()> {
     )
 }
 
-/// All versions are replaced under load, and every request is answered: by another pod where one is ending.
+/// Restarts all versions under load, and checks that no request fails. Requests for a terminating pod must go to
+/// another.
 pub fn rollout_under_load(workshop: &Workshop) -> Result<()> {
     workshop.reset()?;
     let versions = ["deployment-v1", "deployment-v2", "deployment-v3"];
@@ -220,7 +220,7 @@ pub fn rollout_under_load(workshop: &Workshop) -> Result<()> {
     )
 }
 
-/// With every server killed, traffic goes on as it was; it does so after they are back.
+/// Checks that traffic keeps its routing while all servers are down, and that updates resume after they return.
 pub fn control_plane_loss(workshop: &mut Workshop, arguments: &[&str]) -> Result<()> {
     workshop.reset()?;
     workshop.apply("split-30-70")?;
@@ -245,7 +245,7 @@ pub fn control_plane_loss(workshop: &mut Workshop, arguments: &[&str]) -> Result
     let entered = workshop.repeat(100, || Ok(workshop.via_gateway(HOST, "/", &[])?.status))?;
     ensure!(entered.iter().all(|status| *status == 200), "{entered:?}");
     workshop.cluster.start(arguments)?;
-    // What changes afterwards comes into force again.
+    // New changes are applied again after the restart.
     workshop.apply("subsets")?;
     eventually("a change after the restart is applied", TIMEOUT, || {
         let version = workshop.version(&[("end-user", "peterj")])?;

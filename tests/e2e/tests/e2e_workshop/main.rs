@@ -1,6 +1,6 @@
-//! The workshop: what its slides show of traffic management, resiliency and security, by stock kubectl, on a
-//! cluster of `trireme up`; two services, the second in three versions, from the built-in image.
-//! The manifests are in `tests/manifests/`. `WORKSHOP_PARTS=gateway,split` runs only those parts.
+//! The Istio workshop's exercises on traffic management, resiliency and security, run with kubectl on a `trireme up`
+//! cluster. They use two services from the built-in image, the second in three versions. The manifests are in
+//! `tests/manifests/`. `WORKSHOP_PARTS=gateway,split` runs only those parts.
 
 mod egress;
 mod issuer;
@@ -18,7 +18,7 @@ use anyhow::{Result, ensure};
 use e2e::{Cluster, ExternalHost, Registry};
 use workshop::Workshop;
 
-/// Every name below it is the machine outside.
+/// DNS zone in which every name resolves to the external host.
 const ZONE: &str = "example";
 
 #[test]

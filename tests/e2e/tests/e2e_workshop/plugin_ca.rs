@@ -1,4 +1,5 @@
-//! An outside authority in the place of ours: made by openssl, which also judges what it has signed.
+//! Plug-in CA certificates: an external CA replaces the built-in mesh CA. openssl creates it and verifies the workload
+//! certificates.
 
 use std::path::Path;
 use std::process::Command;
@@ -8,7 +9,7 @@ use e2e::eventually;
 
 use crate::workshop::{TIMEOUT, Workshop};
 
-/// A root, and an intermediate under it in the files that Istio names.
+/// Script that creates a root and an intermediate CA, with the file names that Istio uses.
 const CREATE_CA: &str = "
     new='openssl req -x509 -config /dev/null -newkey rsa:2048 -nodes -days 2
         -addext basicConstraints=critical,CA:TRUE -addext keyUsage=critical,keyCertSign'
@@ -21,7 +22,7 @@ const FILES: [&str; 4] = [
     "root-cert.pem",
     "cert-chain.pem",
 ];
-/// By the root alone: what lies between, the workload must bring.
+/// Verifies against the root only, so the workload must present the intermediate itself.
 const VERIFY: &str =
     "openssl verify -no-CApath -no-CAstore -CAfile root-cert.pem -untrusted shown.pem shown.pem";
 
@@ -33,8 +34,9 @@ fn shell(folder: &Path, script: &str) -> Result<()> {
     Ok(())
 }
 
-/// Workloads come to be certified under the root of the Secret `cacerts`, and go on speaking when ours is gone.
-/// The mesh is strict, its certificates are short and every request has a handshake, as `security::rotation` leaves it.
+/// Checks that workloads migrate to the root in the `cacerts` Secret, and keep working after the built-in CA is
+/// deleted. Expects the state left by `security::rotation`: STRICT mTLS, short-lived certificates and a handshake per
+/// request.
 pub fn migrate_to_external_ca(workshop: &Workshop) -> Result<()> {
     let scratch = tempfile::tempdir()?;
     let folder = scratch.path();
@@ -81,7 +83,7 @@ pub fn migrate_to_external_ca(workshop: &Workshop) -> Result<()> {
     in_mesh(&create)?;
     let mut lost = Vec::new();
     for pod in &pods {
-        // It signs after a minute.
+        // The new CA starts signing after a minute.
         eventually(
             &format!("{pod} has a certificate from the external CA"),
             5 * TIMEOUT,

@@ -1,4 +1,4 @@
-//! The slides' resiliency: timeout, retries, faults, circuit breaker.
+//! Workshop resiliency exercises: timeouts, retries, fault injection and circuit breaking.
 
 use std::time::{Duration, Instant};
 
@@ -14,7 +14,7 @@ fn timed(workshop: &Workshop, path: &str) -> Result<(Response, Duration)> {
     Ok((response, begin.elapsed()))
 }
 
-/// After five seconds the caller is told that it took too long.
+/// Checks that a request times out with 504 after five seconds.
 pub fn timeout(workshop: &Workshop) -> Result<()> {
     workshop.reset()?;
     workshop.apply("timeout")?;
@@ -33,7 +33,7 @@ pub fn timeout(workshop: &Workshop) -> Result<()> {
     Ok(())
 }
 
-/// A 503 is tried again three times, and so is a try that took three seconds.
+/// Checks that a 503 is retried three times, and so is an attempt that exceeds the three-second per-try timeout.
 pub fn retries(workshop: &Workshop) -> Result<()> {
     workshop.reset()?;
     workshop.apply("retries")?;
@@ -62,7 +62,7 @@ pub fn retries(workshop: &Workshop) -> Result<()> {
     Ok(())
 }
 
-/// Half of the requests are kept for two seconds.
+/// Checks that half of the requests are delayed by two seconds.
 pub fn delay(workshop: &Workshop) -> Result<()> {
     workshop.reset()?;
     let printed = workshop.apply("delay")?;
@@ -86,7 +86,7 @@ pub fn delay(workshop: &Workshop) -> Result<()> {
     let results = workshop.concurrently(10, 5, delayed)?;
     let count = results.iter().filter(|delayed| **delayed).count();
     println!("workshop: delay: {count} of {}", results.len());
-    // Five standard deviations (3.5) around 25.
+    // Allow five standard deviations (3.5 each) around the expected 25.
     ensure!(
         (8..=42).contains(&count),
         "{count} of {} requests were delayed",
@@ -96,7 +96,7 @@ pub fn delay(workshop: &Workshop) -> Result<()> {
     Ok(())
 }
 
-/// Half of the requests are answered 404 without asking the service.
+/// Checks that half of the requests are aborted with 404 without reaching the service.
 pub fn abort(workshop: &Workshop) -> Result<()> {
     workshop.reset()?;
     workshop.apply("abort")?;
@@ -109,7 +109,7 @@ pub fn abort(workshop: &Workshop) -> Result<()> {
     let count = results.iter().filter(|status| **status == 404).count();
     println!("workshop: abort: {count} of {}", results.len());
     ensure!(results.iter().all(|status| matches!(status, 200 | 404)));
-    // Five standard deviations (7.1) around 100.
+    // Allow five standard deviations (7.1 each) around the expected 100.
     ensure!(
         (64..=136).contains(&count),
         "{count} of {} requests were aborted",
@@ -119,8 +119,8 @@ pub fn abort(workshop: &Workshop) -> Result<()> {
     Ok(())
 }
 
-/// One connection, one request waiting: whoever comes third is refused at once. One error: the only
-/// host is ejected.
+/// Checks the circuit breaker and outlier detection. With one connection and one pending request allowed, a third
+/// request is rejected immediately. One error ejects the only host.
 pub fn circuit_breaker(workshop: &Workshop) -> Result<()> {
     workshop.reset()?;
     workshop.scale("deployment-v2", 0)?;
@@ -168,7 +168,7 @@ pub fn circuit_breaker(workshop: &Workshop) -> Result<()> {
     workshop.scale("deployment-v2", 1)?;
     workshop.scale("deployment-v3", 1)?;
     result?;
-    // Without the rule nobody is ejected any more.
+    // Deleting the rule ends the ejection.
     eventually("all versions respond again", TIMEOUT, || {
         let counts = workshop.versions(40)?;
         ensure!(counts.len() == 3, "{counts:?}");

@@ -1,4 +1,4 @@
-//! Who speaks to whom, and shows who he is.
+//! Workshop security exercises: mTLS, JWT authentication, authorization and certificates.
 
 use std::net::SocketAddr;
 use std::process::Command;
@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use crate::issuer::Issuer;
 use crate::workshop::{HOST, TIMEOUT, Workshop};
 
-/// Sidecars speak mutual TLS by themselves; where that is asked for, nobody else is heard.
+/// Checks that sidecars use mTLS automatically, and that STRICT mode rejects plaintext.
 pub fn identities(workshop: &Workshop) -> Result<()> {
     let pod = workshop.pod("app=hello,version=v1")?;
     let address = SocketAddr::new(pod.ip, 8080);
@@ -51,7 +51,7 @@ pub fn identities(workshop: &Workshop) -> Result<()> {
     Ok(())
 }
 
-/// Waits until service-a, asked through the gateway, answers so.
+/// Waits until service-a responds through the gateway with this status and body substring.
 fn expect_response(
     workshop: &Workshop,
     path: &str,
@@ -74,7 +74,7 @@ fn expect_response(
     .map(drop)
 }
 
-/// The workshop's exercise, by the kinds of Istio 1.4: a token, roles turned on, a role for a claim.
+/// The workshop's exercise with the Istio 1.4 kinds: require a JWT, enable RBAC, and bind a role to a claim.
 pub fn exercise(workshop: &Workshop, issuer: &Issuer) -> Result<()> {
     let subject = "testing@secure.istio.io";
     let token = |value: &str| issuer.bearer(json!({"iss": subject, "sub": subject, "foo": value}));
@@ -110,7 +110,7 @@ pub fn exercise(workshop: &Workshop, issuer: &Issuer) -> Result<()> {
     expect_response(workshop, "/", &[], 200, "hello from")
 }
 
-/// The exercise's end: a pod's account is in the certificate that a shell in its proxy shows.
+/// The exercise's last step: checks from a shell in the sidecar that its certificate names the pod's service account.
 pub fn certificates(workshop: &Workshop) -> Result<()> {
     let kubectl = |line: &str| workshop.kubectl.ok(&line.split(' ').collect::<Vec<_>>());
     kubectl("create serviceaccount custom")?;
@@ -148,7 +148,8 @@ pub fn certificates(workshop: &Workshop) -> Result<()> {
     kubectl("delete pod custom --wait=false").map(drop)
 }
 
-/// Keys are discovered and followed, what cannot be had closes and is told, and somebody outside judges.
+/// Checks JWKS discovery and key rotation, that unavailable keys fail closed and are reported, and external
+/// authorization.
 pub fn tokens(workshop: &Workshop, issuer: &Issuer) -> Result<()> {
     let token = |of: &str| issuer.bearer(json!({"iss": of, "sub": "annika"}));
     let with = |token: &str, status, expected| {
@@ -183,7 +184,7 @@ pub fn tokens(workshop: &Workshop, issuer: &Issuer) -> Result<()> {
     expect_response(workshop, "/call/service-b/status/202", &[], 202, "")
 }
 
-/// Short certificates and a new root, while only mutual TLS is heard and every request has a handshake of its own.
+/// Rotates the root CA under STRICT mTLS, with short-lived certificates and a new handshake for every request.
 pub fn rotation(workshop: &Workshop) -> Result<()> {
     workshop.set_mesh_config("defaultConfig: {proxyMetadata: {SECRET_TTL: 20s}}")?;
     workshop.apply("strict")?;

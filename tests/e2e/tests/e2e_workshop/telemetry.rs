@@ -1,11 +1,11 @@
-//! What the proxies tell, and what the operator is told.
+//! Proxy metrics and access logs, and the operator's diagnostic commands.
 
 use anyhow::{Context, Result, ensure};
 use e2e::eventually;
 
 use crate::workshop::{TIMEOUT, Workshop};
 
-/// Istio's request metrics on both sides, and a line for every request.
+/// Checks Istio's request metrics on the client and server sides, and the access logs.
 pub fn metrics_and_logs(workshop: &Workshop) -> Result<()> {
     workshop.reset()?;
     let (caller, server) = (
@@ -67,7 +67,7 @@ pub fn metrics_and_logs(workshop: &Workshop) -> Result<()> {
     Ok(())
 }
 
-/// `trireme mesh status` and `trireme explain route` name proxies and objects.
+/// Checks that `trireme mesh status` lists the proxies and that `trireme explain route` names the objects involved.
 pub fn explain(workshop: &Workshop) -> Result<()> {
     workshop.reset()?;
     workshop.apply("subsets")?;
@@ -98,7 +98,7 @@ pub fn explain(workshop: &Workshop) -> Result<()> {
     Ok(())
 }
 
-/// A Telemetry changes the labels of one workload's metrics, and what it logs.
+/// Checks that a Telemetry resource changes one workload's metric labels and access log filter.
 pub fn overrides(workshop: &Workshop) -> Result<()> {
     let pod = workshop.pod("app=service-a")?;
     workshop.with_cleanup(&["telemetry"], || {

@@ -1,11 +1,11 @@
-//! The slides' traffic management: gateway, split, subsets, header routes.
+//! Workshop traffic management exercises: gateways, traffic splitting, subsets and header routing.
 
 use anyhow::{Context as _, Result, ensure};
 use e2e::eventually;
 
 use crate::workshop::{CHI_SQUARED_BOUND, HOST, TIMEOUT, Workshop, chi_squared, version_in};
 
-/// A Gateway and a VirtualService lead a host name to service-a; other names lead nowhere.
+/// Checks that a Gateway and a VirtualService route one host name to service-a, and that other names get 404.
 pub fn gateway(workshop: &Workshop) -> Result<()> {
     workshop.apply("gateway")?;
     let (response, _) = eventually("the gateway routes to service-a", TIMEOUT, || {
@@ -23,13 +23,13 @@ pub fn gateway(workshop: &Workshop) -> Result<()> {
     Ok(())
 }
 
-/// 98 to 2 and 30 to 70 between two subsets; the third version gets nothing.
+/// Checks 98:2 and 30:70 splits between two subsets. The third version must get no traffic.
 pub fn split(workshop: &Workshop) -> Result<()> {
     workshop.reset()?;
     for (name, first, requests) in [("split-98-2", 0.98, 1000), ("split-30-70", 0.30, 500)] {
         workshop.apply(name)?;
-        // In force once so many answers in a row fit: before, the third version answers a third of
-        // all, or the other split's share is far off.
+        // The split is applied once a batch of responses fits it. Before that, v3 serves a third of the requests, or
+        // the previous split's share is far off.
         eventually(&format!("{name} is applied"), TIMEOUT, || {
             let counts = workshop.versions(40)?;
             let of = |version: &str| counts.get(version).copied().unwrap_or(0);
@@ -53,7 +53,7 @@ pub fn split(workshop: &Workshop) -> Result<()> {
     Ok(())
 }
 
-/// Subsets by the labels env and owner; routes by headers and path.
+/// Checks subsets by the `env` and `owner` labels, and routing by header and path.
 pub fn subsets(workshop: &Workshop) -> Result<()> {
     workshop.reset()?;
     workshop.apply("subsets")?;
@@ -88,7 +88,8 @@ pub fn subsets(workshop: &Workshop) -> Result<()> {
     Ok(())
 }
 
-/// What leads nowhere says so: at once to who writes it, in its status as long as it lasts, and in an event.
+/// Checks that an unresolvable destination is reported as a warning on apply, as a status condition while it lasts, and
+/// as an event.
 pub fn unresolved_destinations(workshop: &Workshop) -> Result<()> {
     workshop.reset()?;
     let printed = workshop.apply("nowhere")?;
@@ -146,7 +147,8 @@ pub fn unresolved_destinations(workshop: &Workshop) -> Result<()> {
     .map(drop)
 }
 
-/// An HTTPRoute is served at the ingress gateway beside Istio's objects, and at a Gateway's own proxy, which goes with it.
+/// Checks that an HTTPRoute is served both by the shared ingress gateway, next to Istio's objects, and by a Gateway's
+/// dedicated proxy, which is deleted with the Gateway.
 pub fn gateway_api(workshop: &Workshop) -> Result<()> {
     workshop.with_cleanup(&["gateway-api"], || {
         workshop.apply("gateway-api")?;

@@ -1,4 +1,4 @@
-//! The cluster with the two services, and how its parts are called.
+//! Test fixture for the workshop: a cluster with the two services, and helpers to call them.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -12,11 +12,11 @@ use e2e::http::{self, Response};
 use e2e::{Cluster, Kubectl, eventually};
 use serde_json::Value;
 
-/// How long anything may take to come into force.
+/// Timeout for any change to take effect.
 pub const TIMEOUT: Duration = Duration::from_secs(30);
-/// How long pods may take to come and go.
+/// Timeout for pods to start or terminate.
 const POD_TIMEOUT: Duration = Duration::from_secs(90);
-/// Requests under way at once where only their number matters.
+/// Number of concurrent requests when only the total matters.
 const WORKERS: usize = 4;
 /// The gateway's virtual host.
 pub const HOST: &str = "hello.example.com";
@@ -32,7 +32,7 @@ pub struct Pod {
 pub struct Workshop {
     pub cluster: Cluster,
     pub kubectl: Kubectl,
-    /// A node's network namespace: from there pods have their own addresses.
+    /// A node's network namespace, from which pod IPs are reachable.
     node: PathBuf,
     gateway: SocketAddr,
     service_a: Option<SocketAddr>,
@@ -71,7 +71,7 @@ impl Workshop {
         })
     }
 
-    /// Turns on injection, access logs, and starts the services.
+    /// Enables sidecar injection and access logs, and starts the services.
     pub fn prepare(&mut self) -> Result<()> {
         let label = ["label", "namespace", "default", "istio-injection=enabled"];
         self.kubectl.ok(&label)?;
@@ -91,7 +91,7 @@ impl Workshop {
         Ok(())
     }
 
-    /// Applies one of the workshop's manifests; answers what kubectl said on both outputs.
+    /// Applies one of the workshop's manifests. Returns kubectl's stdout and stderr.
     pub fn apply(&self, name: &str) -> Result<String> {
         let path = manifest(name);
         let path = path.to_str().context("path is not valid UTF-8")?;
@@ -108,7 +108,7 @@ impl Workshop {
         Ok(text)
     }
 
-    /// Runs a part, and takes away what these manifests have made, whatever has come of it.
+    /// Runs `part`, then deletes the objects of these manifests regardless of the result.
     pub fn with_cleanup(&self, names: &[&str], part: impl FnOnce() -> Result<()>) -> Result<()> {
         let outcome = part();
         for name in names {
@@ -119,7 +119,7 @@ impl Workshop {
         outcome
     }
 
-    /// Sets the mesh's options: access logs, and these.
+    /// Sets the mesh configuration to `yaml`, with access logs enabled.
     pub fn set_mesh_config(&self, yaml: &str) -> Result<()> {
         let patch =
             serde_json::json!({"data": {"mesh": format!("accessLogFile: /dev/stdout\n{yaml}")}});
@@ -136,7 +136,7 @@ impl Workshop {
             .map(drop)
     }
 
-    /// Back to three versions that are all alike, with the slides' subsets.
+    /// Restores even traffic across the three versions, with the workshop's subsets.
     pub fn reset(&self) -> Result<()> {
         let delete = [
             "delete",
@@ -212,7 +212,7 @@ impl Workshop {
         Ok(pods.remove(0))
     }
 
-    /// From outside, through the ingress gateway.
+    /// Sends a request from outside the cluster through the ingress gateway.
     pub fn via_gateway(
         &self,
         host: &str,
@@ -222,12 +222,12 @@ impl Workshop {
         http::get(self.gateway, host, path, headers)
     }
 
-    /// The network namespace of a node.
+    /// Returns the network namespace of a node.
     pub fn node(&self) -> &Path {
         &self.node
     }
 
-    /// From a node to a pod's port, in no mesh.
+    /// Sends a plaintext request from a node directly to a pod's port.
     pub fn direct(
         &self,
         address: SocketAddr,
@@ -238,20 +238,20 @@ impl Workshop {
         trireme_network::run_in(&self.node, || http::get(address, &host, path, headers))?
     }
 
-    /// Asks service-a's pod; at `/` it calls service-b, at `/call/HOST/PATH` whom it is told.
+    /// Sends a request to service-a's pod. At `/` it calls service-b, and at `/call/HOST/PATH` it calls that URL.
     pub fn call_service_a(&self, path: &str, headers: &[(&str, &str)]) -> Result<Response> {
         let address = self.service_a.context("service-a has not been started")?;
         self.direct(address, path, headers)
     }
 
-    /// The version of service-b that answers service-a.
+    /// Returns the version of service-b that responds to service-a.
     pub fn version(&self, headers: &[(&str, &str)]) -> Result<String> {
         let response = self.call_service_a("/", headers)?;
         ensure!(response.status == 200, "{response:?}");
         version_in(&response.body)
     }
 
-    /// How often each version answers.
+    /// Sends `requests` requests and counts the responses per version.
     pub fn versions(&self, requests: usize) -> Result<BTreeMap<String, usize>> {
         let mut counts = BTreeMap::new();
         for version in self.repeat(requests, || self.version(&[]))? {
@@ -260,7 +260,7 @@ impl Workshop {
         Ok(counts)
     }
 
-    /// Calls `call` so many times, a few at once.
+    /// Runs `call` `times` times on a few threads.
     pub fn repeat<T: Send>(
         &self,
         times: usize,
@@ -269,7 +269,7 @@ impl Workshop {
         self.concurrently(WORKERS, times.div_ceil(WORKERS), call)
     }
 
-    /// Calls `call` in `workers` threads, each `times` times.
+    /// Runs `call` `times` times on each of `workers` threads.
     pub fn concurrently<T: Send>(
         &self,
         workers: usize,
@@ -298,7 +298,7 @@ impl Workshop {
         self.kubectl.ok(&["logs", &pod.name, "-c", container])
     }
 
-    /// An access log line of the pod's proxy that has all the words.
+    /// Waits for a line in the sidecar's access log that contains all of `words`, and returns it.
     pub fn wait_for_access_log(&self, pod: &Pod, words: &[&str]) -> Result<String> {
         let what = format!("the sidecar of {} logs {words:?}", pod.name);
         let (line, _) = eventually(&what, TIMEOUT, || {
@@ -321,7 +321,7 @@ impl Workshop {
         Ok(self.direct(address, "/stats/prometheus", &[])?.body)
     }
 
-    /// Runs the product's own command on this cluster.
+    /// Runs a `trireme` command against this cluster and returns its stdout.
     pub fn trireme(&self, words: &[&str]) -> Result<String> {
         let output = Command::new(e2e::cluster::trireme()?)
             .args(words)
@@ -345,7 +345,7 @@ fn manifest(name: &str) -> PathBuf {
         .join(format!("{name}.yaml"))
 }
 
-/// The version that the last greeting in a body tells.
+/// Returns the version in the last greeting of a response body.
 pub fn version_in(body: &str) -> Result<String> {
     let (_, version) = body
         .trim()
@@ -354,7 +354,7 @@ pub fn version_in(body: &str) -> Result<String> {
     Ok(version.to_owned())
 }
 
-/// Pearson's chi-squared of counts against expected shares.
+/// Returns Pearson's chi-squared statistic of counts against expected shares.
 pub fn chi_squared(counts: &[(usize, f64)]) -> f64 {
     let total: usize = counts.iter().map(|(count, _)| count).sum();
     counts
@@ -366,5 +366,5 @@ pub fn chi_squared(counts: &[(usize, f64)]) -> f64 {
         .sum()
 }
 
-/// With one degree of freedom, what a fair draw exceeds once in 10,000 times.
+/// Critical value for one degree of freedom at p = 0.0001.
 pub const CHI_SQUARED_BOUND: f64 = 15.14;

@@ -1,4 +1,4 @@
-//! Limits on connections, requests and those that wait, and what happens beyond.
+//! Circuit breakers: limits on connections, active requests and pending requests, and overflow behaviour.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use crate::client::Request;
 use crate::config::{cluster, merged, one_route};
 
 const GROUP: &str = "breaker";
-/// Requests are sent this far apart, so that their order is known.
+/// Delay between requests, which makes their arrival order deterministic.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(40);
 
 const COUNTERS: &[&str] = &[
@@ -25,7 +25,7 @@ const GAUGES: &[&str] = &[
     "circuit_breakers.default.rq_pending_open",
 ];
 
-/// So many slow requests, one shortly after the other; what became of each, and the counters.
+/// Creates a case that sends `count` slow requests in quick succession and compares their results and the counters.
 fn case(name: &str, thresholds: Value, extra: Value, count: usize, priority: &'static str) -> Case {
     Case::new(
         GROUP,

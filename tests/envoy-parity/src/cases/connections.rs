@@ -1,4 +1,5 @@
-//! What is of a connection rather than of a request: how it begins, how much it carries, and when it ends.
+//! Connection-level behaviour: `Expect: 100-continue`, stream cancellation, certificate rotation, the PROXY protocol,
+//! keepalive, stream limits and maximum duration.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -22,14 +23,15 @@ use crate::loopback::CaseScope;
 use crate::tls;
 
 const GROUP: &str = "connections";
-/// For whatever is waited for, also on a loaded machine.
+/// Timeout of every wait, long enough for a loaded machine.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Younger streams that are cancelled count as an attack: for us those of a second, for Envoy, which rounds down, of two.
+/// Age after which cancelling a stream does not count as a rapid reset. The threshold is one second in Trireme, and two
+/// in Envoy, which rounds down.
 const OLD_STREAM_AGE: Duration = Duration::from_millis(2_200);
-/// The `max_connection_duration` that runs out.
+/// A `max_connection_duration` that expires during the test.
 const SHORT_DURATION: Duration = Duration::from_millis(300);
-/// Before the first probe of an idle connection.
+/// Idle time before the first TCP keepalive probe.
 const KEEPALIVE_MINUTES: u64 = 10;
 
 pub fn cases() -> Vec<Case> {
@@ -37,7 +39,7 @@ pub fn cases() -> Vec<Case> {
         expect_continue("100-continue", "/"),
         expect_continue("100-continue without a route", "/elsewhere"),
         cancelled(101),
-        // More than may be cancelled young.
+        // More streams than the rapid reset limit would allow if they were young.
         cancelled(300),
         cancelled_in_the_log(),
         certificate_rotation(),
@@ -60,7 +62,7 @@ pub fn cases() -> Vec<Case> {
     ]
 }
 
-/// Looks until something is found.
+/// Polls `check` until it returns a value.
 pub(super) async fn until<T, F>(what: &str, check: impl Fn() -> F) -> Result<T>
 where
     F: Future<Output = Result<Option<T>>>,
@@ -78,7 +80,7 @@ where
     )
 }
 
-/// Waits until requests of these numbers are at a server.
+/// Waits until the requests with these numbers have reached an upstream.
 async fn wait_for_arrival(fixture: &Fixture, numbers: std::ops::Range<usize>) -> Result<()> {
     until("the requests reach an upstream", || {
         let all = numbers.clone().all(|it| !fixture.attempts(it).is_empty());
@@ -91,7 +93,7 @@ fn hanging_request() -> Request {
     Request::get("/").plan("*=hang")
 }
 
-/// Begins a request that is not answered, and waits until it is at a server. It ends with the set.
+/// Starts a request that never gets a response and waits until it reaches an upstream. Dropping `held` cancels it.
 async fn hold(
     fixture: &Fixture,
     number: usize,
@@ -102,13 +104,13 @@ async fn hold(
     wait_for_arrival(fixture, number..number + 1).await
 }
 
-/// Requests of any length to a cluster of all hosts, with `extra` merged into it.
+/// Builds an HTTP route without a timeout to a cluster of all hosts. `extra` is merged into the cluster.
 fn http_without_timeout(scope: &CaseScope, extra: Value) -> Resources {
     let cluster = cluster(scope, "a", &scope.hosts, extra);
     one_route(scope, json!({ "timeout": "0s" }), cluster)
 }
 
-/// Whatever bytes to such a cluster; `proxy` is merged into the filter.
+/// Builds a TCP proxy to a cluster of all hosts. `proxy` is merged into the filter and `extra` into the cluster.
 fn tcp_passthrough(scope: &CaseScope, mut proxy: Value, extra: Value) -> Resources {
     proxy["cluster"] = json!(scope.cluster("a"));
     Resources {
@@ -138,7 +140,7 @@ async fn connections_made(fixture: &Fixture, expected: u64) -> Result<Value> {
     Ok(counters)
 }
 
-/// The body is sent only when the proxy has asked for it.
+/// Creates a case in which the client sends the body only after the proxy's 100 (Continue).
 fn expect_continue(name: &str, target: &'static str) -> Case {
     let configuration = |scope: &CaseScope| {
         let mut route = route_to(scope, "a", json!({}));
@@ -172,7 +174,7 @@ fn expect_continue(name: &str, target: &'static str) -> Case {
     })
 }
 
-/// A client that gives up all its watches is no attacker: its connection goes on.
+/// Cancelling many long-running streams at once is not a rapid reset attack, so the connection stays open.
 fn cancelled(count: usize) -> Case {
     let name = format!("{count} old streams cancelled at once");
     let configuration = |scope: &CaseScope| http_without_timeout(scope, at_most_streams(100));
@@ -217,7 +219,7 @@ fn cancelled_in_the_log() -> Case {
     })
 }
 
-/// A secret with a new certificate of the run's authority, and that certificate as the servers note it.
+/// Returns an SDS secret with a new certificate from the test CA, and that certificate as the upstreams record it.
 fn client_secret(name: &str) -> Result<(Value, String)> {
     let key = rcgen::KeyPair::generate()?;
     let params = rcgen::CertificateParams::new(vec!["client.oracle.test".to_owned()])?;
@@ -229,7 +231,7 @@ fn client_secret(name: &str) -> Result<(Value, String)> {
     Ok((secret, STANDARD.encode(certificate.der())))
 }
 
-/// A pool that is never idle shows a new certificate on its new connections, and leaves the old ones alone.
+/// A pool that is never idle presents a rotated certificate on new connections and keeps its existing ones open.
 fn certificate_rotation() -> Case {
     let configuration = |scope: &CaseScope| {
         let source = json!({ "ads": {}, "resource_api_version": "V3" });
@@ -282,7 +284,7 @@ fn certificate_rotation() -> Case {
     })
 }
 
-/// The server is told each client's address, also where the proxy has an idle connection of another client.
+/// The upstream receives each client's own address, even if the proxy has an idle connection from another client.
 fn proxy_protocol(protocol: &'static str, version: u8) -> Case {
     let configuration = move |scope: &CaseScope| {
         let raw = "envoy.extensions.transport_sockets.raw_buffer.v3.RawBuffer";
@@ -317,12 +319,13 @@ fn proxy_protocol(protocol: &'static str, version: u8) -> Case {
     })
 }
 
-/// A server for each proxy, so that the kernel's table tells their connections apart.
+/// Returns a separate upstream for each proxy, so that their connections can be distinguished in `/proc/net/tcp`.
 fn own_host(scope: &CaseScope) -> SocketAddr {
     scope.hosts[usize::from(scope.side != "envoy")]
 }
 
-/// Minutes until the kernel probes the connection to a server, 0 for never; nothing while it is not idle.
+/// Returns the minutes until the next keepalive probe on the connection to `server`, 0 if keepalive is off, or `None`
+/// while the connection is not idle.
 fn minutes_to_probe(server: SocketAddr) -> Result<Option<u64>> {
     const ESTABLISHED: &str = "01";
     const TICKS_A_MINUTE: u64 = 6_000;
@@ -369,7 +372,7 @@ fn tcp_keepalive(name: &str, enabled: bool) -> Case {
     })
 }
 
-/// Streams beyond the limit of a connection get another.
+/// Streams beyond a connection's limit cause another connection to be opened.
 fn streams(limit: u32, connections: u64) -> Case {
     let name = format!("six streams, at most {limit} per connection");
     let configuration =
@@ -383,7 +386,7 @@ fn streams(limit: u32, connections: u64) -> Case {
     })
 }
 
-/// Two requests, between which more than the brief duration passes.
+/// Creates a case with two requests that are more than `SHORT_DURATION` apart.
 fn max_duration(name: &str, longest: Duration, connections: u64) -> Case {
     let configuration = move |scope: &CaseScope| {
         let options = json!({
@@ -401,7 +404,7 @@ fn max_duration(name: &str, longest: Duration, connections: u64) -> Case {
     })
 }
 
-/// The proxy ends a connection that neither end would.
+/// The TCP proxy closes a connection at its maximum duration, although neither end does.
 fn tcp_max_duration() -> Case {
     let configuration = |scope: &CaseScope| {
         let proxy = json!({ "max_downstream_connection_duration": seconds(SHORT_DURATION) });
@@ -415,7 +418,8 @@ fn tcp_max_duration() -> Case {
     })
 }
 
-/// As a sidecar with an `egressProxy` is told: a known name goes to its server, all else to that proxy, as it came.
+/// The configuration of a sidecar with an `egressProxy`: a known SNI goes to its server, and all other traffic goes
+/// unchanged to the egress proxy.
 fn egress() -> Case {
     let configuration = |scope: &CaseScope| {
         let chain = |name: &str| {

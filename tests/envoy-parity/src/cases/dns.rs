@@ -1,4 +1,4 @@
-//! Hosts that are names, as a name server of the case's own tells them.
+//! DNS clusters, resolved through a DNS server that the case runs.
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,7 +13,7 @@ use crate::client::{self, Request};
 use crate::config::{cluster_with_localities, one_route};
 use crate::loopback::{self, CaseScope};
 
-/// Of a message before its question (RFC 1035, 4.1.1).
+/// Size of the DNS header that precedes the question (RFC 1035 §4.1.1).
 const HEADER_BYTES: usize = 12;
 const TYPE_A: [u8; 2] = [0, 1];
 const NXDOMAIN: u8 = 3;
@@ -22,7 +22,7 @@ pub fn cases() -> Vec<Case> {
     vec![deleted()]
 }
 
-/// Gives every name one address, until they are all deleted.
+/// Resolves every name to `address` until `deleted` is set, and then returns NXDOMAIN.
 async fn serve(socket: &UdpSocket, address: IpAddr, deleted: &AtomicBool) -> Result<()> {
     let IpAddr::V4(address) = address else {
         bail!("{address} is not an IPv4 address");
@@ -31,7 +31,7 @@ async fn serve(socket: &UdpSocket, address: IpAddr, deleted: &AtomicBool) -> Res
     loop {
         let (length, client) = socket.recv_from(&mut query).await?;
         let name = query[..length].iter().skip(HEADER_BYTES);
-        // Behind the name's end: type and class.
+        // The type and class follow the name.
         let kind = HEADER_BYTES + name.take_while(|byte| **byte != 0).count() + 1;
         let gone = deleted.load(Ordering::Relaxed);
         let found = !gone && query[kind..].starts_with(&TYPE_A);
@@ -40,7 +40,7 @@ async fn serve(socket: &UdpSocket, address: IpAddr, deleted: &AtomicBool) -> Res
         let header = [0x85, 0x80 | code, 0, 1, 0, found.into(), 0, 0, 0, 0];
         response[2..HEADER_BYTES].copy_from_slice(&header);
         if found {
-            // The question's name, type and class; for a second; four bytes.
+            // Answer record: a pointer to the question's name, type A, class IN, a TTL of 1 s and a length of 4.
             response.extend([0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 1, 0, 4]);
             response.extend(address.octets());
         }

@@ -1,4 +1,5 @@
-//! Authorizers by gRPC and HTTP: what they are asked, and what their answer, their failure or their absence does.
+//! External authorization over gRPC and HTTP: the check request, and the effect of an allow, a deny, a failure or an
+//! unreachable service.
 
 use std::net::SocketAddr;
 
@@ -12,13 +13,14 @@ use crate::config::{
 use crate::loopback::CaseScope;
 
 const GROUP: &str = "authorizers";
-/// What Envoy's own client adds to a question.
+/// Headers that Envoy's own HTTP client adds to a check request. They are not compared.
 const ENVOY_CHECK_HEADERS: [&str; 3] = [
     "x-envoy-internal",
     "x-forwarded-for",
     "x-envoy-expected-rq-timeout-ms",
 ];
-/// Envoy tells a refused client how long the authorizer took, and closes the connection after a 413.
+/// Headers that Envoy adds to a denial: the service's response time, and `connection: close` after a 413. They are not
+/// compared.
 const ENVOY_DENIAL_HEADERS: [&str; 2] = ["x-envoy-upstream-service-time", "connection"];
 
 type Service = fn(&CaseScope) -> SocketAddr;
@@ -46,7 +48,7 @@ fn authorizer(layer: &str, config: Value) -> Value {
     )
 }
 
-/// As Istio chooses whom an authorizer is asked about.
+/// Enables ext_authz only for traffic that a shadow RBAC policy matched, as Istio does.
 fn enabled_by_shadow_policy(layer: &str) -> Value {
     json!({ "filter_enabled_metadata": { "filter": format!("envoy.filters.{layer}.rbac"),
         "path": [{ "key": "tried_shadow_effective_policy_id" }], "value": { "string_match": { "prefix": "chosen" } } } })
@@ -128,7 +130,7 @@ fn sample_request(path: &str) -> Request {
         .header("x-secret", "1")
 }
 
-/// What holds for both protocols.
+/// Returns the cases that apply to both gRPC and HTTP services.
 fn common_cases(grpc: bool) -> Vec<Case> {
     let with_verdict = |path, verdict: &str, plan: &str| {
         sample_request(path)

@@ -1,4 +1,4 @@
-//! Delays and aborts on purpose.
+//! Fault injection: delays and aborts.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,8 @@ fn percent(numerator: u32) -> Value {
     json!({ "percentage": { "numerator": numerator, "denominator": "HUNDRED" } })
 }
 
-/// As Istio does it: an empty filter for all, the fault at the route.
+/// Configures the fault as Istio does: an empty filter on the listener, and the fault in the route's per-filter
+/// configuration.
 fn at_route(fault: Value) -> impl Fn(&CaseScope) -> Resources + Send + Sync + 'static {
     move |scope| {
         let routes = json!([{ "match": { "prefix": "/" }, "route": { "cluster": scope.cluster("a") },
@@ -53,11 +54,11 @@ fn timed(name: &str, fault: Value, request: Request) -> Case {
     })
 }
 
-/// How many of many are aborted, and how many delayed, by the flags in the log.
+/// Creates a case that samples the share of aborted and delayed requests from the response flags in the access log.
 fn sampled(name: &str, fault: Value, shares: &[(&'static str, f64)]) -> Case {
     Case::new(GROUP, name, 1, at_route(fault), |fixture| async move {
         const COUNT: usize = 800;
-        /// Together, so that delays cost little time.
+        /// Number of concurrent requests, which keeps the total delay short.
         const CONCURRENCY: usize = 20;
         let mut sample = BTreeMap::new();
         for first in (0..COUNT).step_by(CONCURRENCY) {

@@ -1,4 +1,5 @@
-//! The global rate limit: what the service is asked, and what its answer, its failure or its absence does.
+//! Global rate limiting: the descriptors sent to the service, and the effect of its response, a failure or an
+//! unreachable service.
 
 use serde_json::{Value, json};
 
@@ -11,7 +12,7 @@ const GROUP: &str = "global limit";
 const NAME: &str = "envoy.filters.http.ratelimit";
 const TYPE: &str = "envoy.extensions.filters.http.ratelimit.v3.RateLimit";
 
-/// The first host is the server, the second the service.
+/// Configures the rate limit filter. The first host is the upstream and the second is the rate limit service.
 fn limited(
     settings: Value,
     limits: Value,
@@ -40,7 +41,8 @@ fn limited(
     }
 }
 
-/// The key, so that what was asked is found, and what the request says of the limit.
+/// Returns the default actions: the request key, which identifies the query, and the `x-limit` header, which selects
+/// the service's response.
 fn default_actions() -> Value {
     json!([{ "actions": [header("x-key", "key"), header("x-limit", "limit")] }])
 }

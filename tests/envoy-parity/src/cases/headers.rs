@@ -1,4 +1,4 @@
-//! Header changes at every level, CORS, mirroring.
+//! Header mutations at every configuration level, CORS and request mirroring.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ fn add(name: &str, value: &str, action: &str) -> Value {
     json!({ "header": { "key": name, "value": value }, "append_action": action })
 }
 
-/// One server; `route` and `host` are merged into the route and its virtual host.
+/// Configures one upstream. `route` and `host` are merged into the route and its virtual host.
 fn configured(scope: &CaseScope, route: &Value, host: &Value, configuration: &Value) -> Resources {
     let base = json!({ "match": { "prefix": "/" }, "route": { "cluster": scope.cluster("a") } });
     let mut hosts = any_host(json!([merged(base, route.clone())]));
@@ -127,7 +127,7 @@ pub fn cases() -> Vec<Case> {
     cases
 }
 
-/// Changes that belong to one of several destinations.
+/// Returns the case for header mutations of one weighted cluster.
 fn weighted() -> Case {
     Case::exchanges(
         GROUP,
@@ -208,7 +208,7 @@ fn cors() -> Vec<Case> {
     .collect()
 }
 
-/// Copies go to the second host, and nobody waits for their answers.
+/// Returns the mirroring cases. Copies go to the second host, and the client does not wait for their responses.
 fn mirrors() -> Vec<Case> {
     let mirrored = |percent: u32| {
         move |scope: &CaseScope| {
@@ -266,7 +266,7 @@ fn mirrors() -> Vec<Case> {
     vec![all, half]
 }
 
-/// What both servers saw, sorted by host, once as many came as are waited for.
+/// Waits for `count` upstream requests and returns them sorted by host.
 async fn wait_for(fixture: &Fixture, number: usize, count: usize) -> Value {
     for _ in 0..100 {
         if fixture.attempts(number).len() >= count {

@@ -1,4 +1,4 @@
-//! HTTP/2 on either side.
+//! HTTP/2 on the downstream side, the upstream side, or both.
 
 use serde_json::{Value, json};
 
@@ -9,7 +9,7 @@ use crate::config::{cluster, http2, merged, one_route};
 
 const GROUP: &str = "http2";
 
-/// Which side speaks it.
+/// The side of the proxy that uses HTTP/2.
 #[derive(Clone, Copy)]
 enum Sides {
     Upstream,
@@ -68,7 +68,7 @@ fn case(sides: Sides, name: &str, action: Value, extra: Value, requests: Vec<Req
                 cluster(
                     scope,
                     "a",
-                    // One, so that who is tried first is no draw.
+                    // Use a single host, so that the first attempt's target is deterministic.
                     &scope.hosts[..1],
                     merged(sides.cluster(), extra.clone()),
                 ),
@@ -96,7 +96,7 @@ fn case(sides: Sides, name: &str, action: Value, extra: Value, requests: Vec<Req
     )
 }
 
-/// Several at once: of one connection, and within the cluster's limit.
+/// Creates a case with concurrent requests on one connection. A non-zero `limit` sets the cluster's `max_requests`.
 fn concurrent(sides: Sides, limit: u32) -> Case {
     let name = match limit {
         0 => format!("{}: twenty concurrent requests", sides.name()),
@@ -120,7 +120,7 @@ fn concurrent(sides: Sides, limit: u32) -> Case {
         },
         move |fixture| async move {
             let connection = connection(&fixture, sides).await?;
-            // The connection behind is there before they come.
+            // Establish the upstream connection before the concurrent requests start.
             send(&fixture, connection.as_ref(), 0, &Request::get("/")).await?;
             let slow = Request::get("/").plan("*=200+after:800");
             let all = (1..=count).map(|number| send(&fixture, connection.as_ref(), number, &slow));

@@ -1,5 +1,5 @@
-//! JSON Web Tokens: every algorithm with every way to name its key, every requirement with every kind of caller, what is
-//! no good token, and policies and routes that go by claims.
+//! JWT authentication: every algorithm with every form of key selection, every requirement with every kind of caller,
+//! invalid tokens, and policies and routes that match on claims.
 
 use std::time::UNIX_EPOCH;
 
@@ -48,7 +48,7 @@ fn optional(name: &str) -> Value {
     any(json!([requires_provider(name), { "allow_missing": {} }]))
 }
 
-/// Every request needs a token of `a`.
+/// Builds a filter that requires a token from issuer `a` for every request.
 fn required(settings: Value) -> Value {
     jwt_filter(
         json!({ "a": provider("a", settings) }),
@@ -68,7 +68,7 @@ fn bearer(token: impl AsRef<str>) -> Request {
     Request::get("/a?x=1").header("authorization", &format!("Bearer {}", token.as_ref()))
 }
 
-/// What `special` matches is answered with 218.
+/// Builds the configuration. Requests that match `special` get status 218.
 fn configuration(
     filters: Vec<Value>,
     special: Option<Value>,
@@ -99,7 +99,7 @@ fn case(name: String, filters: Vec<Value>, special: Option<Value>, requests: Vec
     )
 }
 
-/// Beside being alike, both proxies must let the first `good` requests pass, and no others.
+/// Creates a case in which both proxies must match each other, and must also accept exactly the first `good` requests.
 fn verdict_case(name: &str, filter: Value, good: usize, requests: Vec<Request>) -> Case {
     Case::new(
         GROUP,
@@ -465,7 +465,7 @@ fn requirements(cases: &mut Vec<Case>) {
     ));
 }
 
-/// Also with what is logged and counted.
+/// Returns the case for claims copied to headers. It also compares the access log and the counters.
 fn claims_to_headers() -> Case {
     let names = [
         "sub",

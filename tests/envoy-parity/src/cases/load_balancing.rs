@@ -1,4 +1,4 @@
-//! Which host gets a request, which cluster, which locality.
+//! Load balancing: selection of hosts, weighted clusters, priorities, localities and subsets.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use crate::loopback::CaseScope;
 const GROUP: &str = "balance";
 const SAMPLE_SIZE: usize = 600;
 
-/// A sample of which host answers.
+/// Creates a case that samples which hosts respond.
 fn sampled(
     name: &str,
     hosts: usize,
@@ -41,7 +41,7 @@ fn sampled(
     .expecting("hosts", shares)
 }
 
-/// The hosts of the last round of many requests, one after the other.
+/// Creates a case that sends requests sequentially and compares the host order in the last round.
 fn in_order(
     name: &str,
     hosts: usize,
@@ -65,12 +65,13 @@ fn in_order(
                 let host = response.get("x-host").map(str::to_owned);
                 order.push(host.unwrap_or_else(|| response.status.to_string()));
             }
-            // Where the round begins is drawn by chance: the last round, turned to its least beginning.
+            // The starting host is random, so compare the lexicographically smallest rotation of the last round.
             let last = &order[count - round..];
             let rotations = (0..round).map(|by| [&last[by..], &last[..by]].concat());
             let mut smallest = rotations.min().unwrap_or_default();
             if hosts > 2 {
-                // Three that are due at one moment have an order that rests on the last bits of fractions.
+                // When three hosts are due at the same time, their order depends on floating-point rounding, so ignore
+                // it.
                 smallest.sort_unstable();
             }
             Ok(Observation {
@@ -102,7 +103,7 @@ fn weighted(weights: &'static [u32]) -> impl Fn(&CaseScope) -> Value + Send + Sy
     }
 }
 
-/// Endpoints in groups of priority and health: `(priority, healthy)` of each host.
+/// Builds endpoints grouped by priority from each host's `(priority, health status)`.
 fn prioritized(
     hosts: &'static [(u32, &'static str)],
 ) -> impl Fn(&CaseScope) -> Value + Send + Sync + 'static {
@@ -244,7 +245,7 @@ fn localities() -> Case {
     )
 }
 
-/// Weights of clusters.
+/// Returns the cases for weighted clusters.
 fn splits() -> Vec<Case> {
     let kinds: [(&str, [u32; 2], f64); 4] = [
         ("split 98 to 2", [98, 2], 0.98),
@@ -287,7 +288,7 @@ fn splits() -> Vec<Case> {
         .collect()
 }
 
-/// The same key goes to the same host, and for one set of addresses to the one that Envoy picks.
+/// Returns the consistent hashing cases. For the same set of addresses, each key must map to the host that Envoy picks.
 fn hashes() -> Vec<Case> {
     let by_header = || json!({ "hash_policy": [{ "header": { "header_name": "x-user" } }] });
     let kinds = [
@@ -432,7 +433,7 @@ fn subsets() -> Vec<Case> {
         .collect()
 }
 
-/// Least request keeps away from a host that has requests open.
+/// Least-request balancing avoids a host that has active requests.
 fn busy() -> Case {
     Case::new(
         GROUP,
@@ -448,7 +449,7 @@ fn busy() -> Case {
             one_route(scope, json!({}), own)
         },
         |fixture| async move {
-            // Host 0's stay open, and so many do not all go to the other by chance.
+            // Requests to host 0 stay active. With 32 of them, it is very unlikely that all go to the other host.
             let slow = Request::get("/").plan("0=200+after:6000");
             let held = {
                 let fixture = fixture.clone();
@@ -466,7 +467,7 @@ fn busy() -> Case {
     .expecting("hosts", &[("0", 0.25), ("1", 0.75)])
 }
 
-/// A cluster without endpoints.
+/// Returns the case for a cluster without endpoints.
 fn no_endpoints() -> Case {
     Case::exchanges(
         GROUP,

@@ -1,4 +1,4 @@
-//! Local rate limits.
+//! Local rate limiting with token buckets.
 
 use std::time::Duration;
 
@@ -100,7 +100,7 @@ pub fn cases() -> Vec<Case> {
                         number += 1;
                     }
                     passed.push(count);
-                    // One token more, well away from its moment.
+                    // Wait for one more token, with a margin after the refill time.
                     tokio::time::sleep(Duration::from_millis(620)).await;
                 }
                 Ok(Observation {

@@ -1,5 +1,4 @@
-//! Which route takes a request: generated over the kinds of matches, each with requests on both sides of
-//! its edges.
+//! Route matching: every kind of matcher, with requests on both sides of its boundaries.
 
 use serde_json::{Value, json};
 
@@ -10,7 +9,7 @@ use crate::loopback::CaseScope;
 
 const GROUP: &str = "match";
 
-/// A match answers by itself; everything else reaches the server.
+/// Configures a route with `route_match` and a direct response. All other requests go to the upstream.
 fn with_matcher(scope: &CaseScope, route_match: &Value) -> Resources {
     let routes = json!([
         { "name": "matched", "match": route_match,
@@ -44,7 +43,8 @@ pub fn cases() -> Vec<Case> {
     cases
 }
 
-/// As RE2 reads `\w`, of ASCII alone: with all of Unicode's letters eight of them are too large a program.
+/// `\w` must match only ASCII, as in RE2. With all Unicode letters, eight repetitions would exceed the regex size
+/// limit.
 fn counted_letters() -> Case {
     let targets = [
         "/abcd_123",
@@ -269,7 +269,7 @@ fn queries() -> Vec<Case> {
         .collect()
 }
 
-/// Virtual hosts: the most exact domain wins, whatever the order.
+/// Returns the virtual host cases. The most specific domain wins, regardless of order.
 fn hosts() -> Vec<Case> {
     let names = [
         "a.test",
@@ -348,7 +348,7 @@ fn hosts() -> Vec<Case> {
         .collect()
 }
 
-/// The first route that matches, not the best.
+/// The first matching route wins, not the most specific one.
 fn order() -> Case {
     let direct_route = |prefix: &str, text: &str| {
         json!({ "match": { "prefix": prefix },

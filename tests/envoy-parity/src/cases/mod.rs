@@ -1,4 +1,4 @@
-//! The cases, a file for each matter.
+//! The parity cases, with one module per feature.
 
 mod circuit_breakers;
 mod connections;
@@ -25,7 +25,7 @@ mod updates;
 
 use crate::case::Case;
 
-/// All of them, in the order in which the table shows them.
+/// Returns all cases, in the order in which the report lists them.
 pub fn all() -> Vec<Case> {
     [
         matching::cases(),

@@ -1,4 +1,4 @@
-//! Mutual TLS as the mesh has it, with `openssl s_client` as the client: who is let in, and as whom.
+//! Mesh mTLS, with `openssl s_client` as the client: which certificates are accepted and which identity they get.
 
 use std::process::Stdio;
 use std::time::{Duration, UNIX_EPOCH};
@@ -15,19 +15,19 @@ use crate::loopback::CaseScope;
 use crate::tls;
 
 const GROUP: &str = "identities";
-/// The one suite of TLS 1.2 that is allowed.
+/// The only TLS 1.2 cipher suite that the listener allows.
 const SUITE: &str = "ECDHE-ECDSA-AES128-GCM-SHA256";
 const WEB: &str = "spiffe://cluster.local/ns/shop/sa/web";
 
 #[derive(Clone, Copy)]
 enum Signer {
     TrustedCa,
-    /// An authority of the same name.
+    /// An untrusted CA with the same name as the trusted one.
     UntrustedCa,
     SelfSigned,
 }
 
-/// A certificate and its key in PEM, valid from and until so many minutes from now.
+/// Returns a PEM certificate and key. `minutes` gives the start and end of its validity, relative to the current time.
 fn credential(identity: &str, signer: Signer, minutes: [i64; 2]) -> Result<String> {
     let now_s = UNIX_EPOCH.elapsed()?.as_secs();
     let mut params = CertificateParams::default();
@@ -44,7 +44,8 @@ fn credential(identity: &str, signer: Signer, minutes: [i64; 2]) -> Result<Strin
     Ok(certificate.pem() + &key.serialize_pem())
 }
 
-/// The trust domain may connect, and the namespace `shop` may ask.
+/// Configures a listener that accepts connections from the trust domain and authorizes requests from the namespace
+/// `shop`.
 fn strict(scope: &CaseScope) -> Resources {
     let own = tls::identity();
     let context = json!({ "require_client_certificate": true, "common_tls_context": {
@@ -75,7 +76,7 @@ fn strict(scope: &CaseScope) -> Resources {
     }
 }
 
-/// All that openssl prints of a request.
+/// Sends a request with `openssl s_client` and returns all of its output.
 async fn s_client(
     fixture: &Fixture,
     number: usize,
@@ -95,7 +96,7 @@ async fn s_client(
         tokio::fs::write(&file, credential).await?;
         command.args(["-cert", &file]);
     }
-    // The system's authorities take longer to read than all else.
+    // Skip the system CA bundle, which takes longer to load than the rest of the run.
     command
         .args(["-no-CAfile", "-no-CApath"])
         .stdin(Stdio::piped())
@@ -109,7 +110,7 @@ async fn s_client(
         "GET / HTTP/1.1\r\nhost: a\r\nx-key: {}\r\nconnection: close\r\n\r\n",
         fixture.key(number)
     );
-    // It may have been refused already.
+    // Ignore errors, because the handshake may already have been rejected.
     let _ = client
         .stdin
         .take()
@@ -120,7 +121,7 @@ async fn s_client(
     Ok(String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
 }
 
-/// `status` is none where TLS itself must refuse.
+/// Creates a case for one credential. `status` is `None` if the TLS handshake must fail.
 fn case(name: &str, credential: Result<String>, status: Option<&'static str>) -> Case {
     let credential = credential.map_err(|error| error.to_string());
     Case::new(GROUP, name, 1, strict, move |fixture| {
@@ -132,7 +133,7 @@ fn case(name: &str, credential: Result<String>, status: Option<&'static str>) ->
                 let actual = output_text
                     .strip_prefix("HTTP/1.1 ")
                     .and_then(|rest| rest.get(..3));
-                // That it has seen the server's certificate shows that it got so far.
+                // `depth=0` proves that the client got far enough to receive the server's certificate.
                 ensure!(
                     actual == status && output_text.contains("depth=0"),
                     "{version}: {output_text}"

@@ -1,4 +1,4 @@
-//! Ejection of hosts that fail, and their return.
+//! Outlier detection: ejection of failing hosts and their return.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,13 +13,15 @@ use crate::config::{cluster, merged, one_route};
 const GROUP: &str = "outlier";
 const INTERVAL_MS: f64 = 500.0;
 const BASE_MS: f64 = 1500.0;
-/// Within 5 % of the ejection time and one sweep.
+/// Tolerance for ejection times: 5% of the ejection time plus one sweep interval and scheduling slack.
 const TOLERANCE_MS: f64 = BASE_MS * 0.05 + INTERVAL_MS + 60.0;
 
-/// After Envoy's main thread has decided on an ejection its workers are told: the next request must not overtake.
+/// Delay between requests. Envoy's main thread decides an ejection and then notifies its workers, and the next request
+/// must not arrive before that.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(40);
 
-/// Envoy's ejection is in force a moment late: on a busy machine one request or two go astray.
+/// Tolerance for request counts. Envoy applies an ejection slightly late, so on a busy machine one or two more requests
+/// may reach the host.
 const COUNT_TOLERANCE: f64 = 2.0;
 
 const ENFORCED: &[&str] = &[
@@ -41,12 +43,12 @@ fn detection(settings: Value) -> Value {
     });
     json!({
         "outlier_detection": merged(base, settings),
-        // Envoy otherwise keeps such changes from its workers for up to a second.
+        // Otherwise, Envoy delays passing host updates to its workers by up to a second.
         "common_lb_config": { "healthy_panic_threshold": { "value": 0 }, "update_merge_window": "0s" },
     })
 }
 
-/// Requests one after the other under one plan; the hosts that answered.
+/// Sends requests sequentially with one plan and returns the hosts that responded.
 async fn hosts(
     fixture: &Fixture,
     first: usize,
@@ -67,7 +69,7 @@ fn count(hosts: &[String], host: &str) -> usize {
     hosts.iter().filter(|one| *one == host).count()
 }
 
-/// How many requests host 0 gets of many while it fails so, and the counters after.
+/// Creates a case in which hosts fail according to `plan`, and compares the requests per host and the counters.
 fn ejected(name: &str, number_of_hosts: usize, plan: &'static str, settings: Value) -> Case {
     Case::new(
         GROUP,
@@ -83,7 +85,8 @@ fn ejected(name: &str, number_of_hosts: usize, plan: &'static str, settings: Val
         move |fixture| async move {
             for number in 0..number_of_hosts * 8 {
                 hosts(&fixture, number, 1, plan).await?;
-                // The main thread answers this after what it had to decide, however late it is on a busy machine.
+                // Envoy's main thread serves the admin request after any pending ejection, so this synchronizes with it
+                // even on a busy machine.
                 fixture.counters("a", DETECTED).await?;
             }
             let all = format!("{}/{}/", fixture.scope.side, fixture.scope.name);
@@ -91,7 +94,7 @@ fn ejected(name: &str, number_of_hosts: usize, plan: &'static str, settings: Val
             let mut shares: Vec<usize> = (0..number_of_hosts)
                 .map(|host| attempts.iter().filter(|one| one.host == host).count())
                 .collect();
-            // Where the round begins is drawn by chance.
+            // The starting host is random, so sort the counts.
             shares.sort_unstable();
             let mut times = BTreeMap::new();
             for (index, share) in shares.into_iter().enumerate() {
@@ -207,7 +210,7 @@ pub fn cases() -> Vec<Case> {
     ]
 }
 
-/// From the ejection to the next request that the host gets, at the ejection of a number.
+/// Creates a case that measures the time from a host's `ejection`-th ejection until it receives a request again.
 fn ejection_time(name: &'static str, ejection: usize) -> Case {
     Case::new(
         GROUP,
@@ -229,14 +232,15 @@ fn ejection_time(name: &'static str, ejection: usize) -> Case {
             let mut number = 0;
             let mut elapsed = Duration::ZERO;
             for _ in 0..ejection {
-                // Three failures each, at once: a sweep that finds the host in again shortens its next ejection.
+                // Send three failures per host without delay, because a sweep that finds the host healthy shortens its
+                // next ejection.
                 for _ in 0..6 {
                     fixture
                         .send(number, &Request::get("/").plan("0=500"))
                         .await?;
                     number += 1;
                 }
-                // Until it is out.
+                // Wait until the host is ejected.
                 loop {
                     let seen = hosts(&fixture, number, 2, "0=500").await?;
                     number += 2;
@@ -245,7 +249,7 @@ fn ejection_time(name: &'static str, ejection: usize) -> Case {
                     }
                 }
                 let ejected_at = Instant::now();
-                // Until it is back.
+                // Wait until the host returns.
                 loop {
                     let seen = hosts(&fixture, number, 2, "0=200").await?;
                     number += 2;
@@ -267,7 +271,7 @@ fn ejection_time(name: &'static str, ejection: usize) -> Case {
     )
 }
 
-/// Ejections that are decided at sweeps over what all hosts did.
+/// Creates a case for ejections that sweeps decide from the statistics of all hosts.
 fn sweeps(name: &'static str, settings: Value) -> Case {
     Case::new(
         GROUP,
@@ -283,7 +287,7 @@ fn sweeps(name: &'static str, settings: Value) -> Case {
         |fixture| async move {
             let begin = Instant::now();
             let mut number = 0;
-            // Enough for two whole intervals, evenly.
+            // Send traffic evenly for two full intervals.
             while begin.elapsed() < Duration::from_millis(2600) {
                 hosts(&fixture, number, 4, "0=500").await?;
                 number += 4;

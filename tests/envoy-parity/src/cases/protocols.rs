@@ -1,4 +1,4 @@
-//! HTTP itself, its upgrades, TCP, and requests that are none.
+//! Protocol handling: HTTP semantics, upgrades, TCP proxying and malformed requests.
 
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -29,12 +29,12 @@ fn plain(name: &str, manager: Value, requests: Vec<Request>) -> Case {
     )
 }
 
-/// Bytes that no client library would send; the status is compared, and whether the connection ends.
+/// Creates a case that sends raw bytes and compares the status and whether the request was forwarded.
 fn bytes(name: &str, text: String) -> Case {
     managed_bytes(name, json!({}), text)
 }
 
-/// The same with settings of the connection manager.
+/// Like [`bytes`], with additional connection manager settings.
 fn managed_bytes(name: &str, manager: Value, text: String) -> Case {
     Case::new(
         GROUP,
@@ -282,7 +282,7 @@ fn malformed() -> Vec<Case> {
     .collect()
 }
 
-/// Switches protocols and then carries bytes both ways.
+/// Upgrades the connection and then relays bytes in both directions.
 fn web_socket() -> Case {
     Case::new(
         GROUP,
@@ -308,7 +308,7 @@ fn web_socket() -> Case {
             let response = client::receive(&mut stream, false).await?;
             let mut echoed = String::new();
             if response.status == 101 {
-                // Longer than the route's timeout, which is not one of upgrades.
+                // Wait longer than the route timeout, which must not apply to an upgraded connection.
                 tokio::time::sleep(std::time::Duration::from_millis(400)).await;
                 stream.write_all(b"ping").await?;
                 let mut buffer = [0; 4];
@@ -327,7 +327,7 @@ fn web_socket() -> Case {
     )
 }
 
-/// Nobody listens behind it.
+/// Returns the case for an upstream port with no listener.
 fn unreachable_upstream() -> Case {
     Case::new(
         GROUP,
@@ -352,7 +352,7 @@ fn unreachable_upstream() -> Case {
     )
 }
 
-/// HTTP/2 from the client, many streams on one connection, HTTP/1.1 behind.
+/// Returns the case for downstream HTTP/2, with several streams on one connection, and upstream HTTP/1.1.
 fn http2() -> Case {
     Case::new(
         GROUP,
@@ -402,7 +402,7 @@ fn http2() -> Case {
     )
 }
 
-/// TCP to one, to several by weight, to a dead port.
+/// Returns the TCP proxy cases: one cluster, weighted clusters and an unreachable upstream.
 fn tcp_cases() -> Vec<Case> {
     let exchange = |fixture: crate::case::Fixture| async move {
         let mut seen = std::collections::BTreeMap::new();

@@ -1,4 +1,4 @@
-//! Who may do what: every kind of condition, for those who are allowed and for those who are denied.
+//! RBAC filter: every kind of permission and principal, each with the ALLOW and DENY actions.
 
 use serde_json::{Value, json};
 
@@ -15,7 +15,7 @@ fn configuration(rules: Value) -> impl Fn(&CaseScope) -> Resources + Send + Sync
     move |scope| {
         let routes =
             json!([{ "match": { "prefix": "/" }, "route": { "cluster": scope.cluster("a") } }]);
-        // The listener's own port, which differs from proxy to proxy.
+        // Substitute the listener's port, which differs between the proxies.
         let port = scope.listener.port().to_string();
         let rules = rules.to_string().replace("\"PORT\"", &port);
         let rules: Value = serde_json::from_str(&rules).unwrap_or_default();

@@ -1,4 +1,5 @@
-//! Retries: every condition against every way to fail, then limits, hosts, budgets and pauses.
+//! Retries: every retry condition against every kind of failure, plus retry limits, host selection, budgets and
+//! backoff.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +12,7 @@ use crate::config::{Resources, cluster, cluster_with_localities, endpoint, merge
 use crate::loopback::CaseScope;
 
 const GROUP: &str = "retry";
-/// Beyond the pauses between tries themselves.
+/// Scheduling slack allowed in addition to the backoff between attempts.
 const SLACK_MS: f64 = 60.0;
 
 const COUNTERS: &[&str] = &[
@@ -22,7 +23,7 @@ const COUNTERS: &[&str] = &[
     "upstream_rq_total",
 ];
 
-/// What the servers do, and what the client says.
+/// Returns the named upstream behaviours, each as the request that triggers it.
 fn behaviours() -> Vec<(&'static str, Request)> {
     let plan = |plan: &str| Request::get("/r").plan(plan);
     let grpc = |status: &str| {
@@ -94,7 +95,7 @@ fn retried(scope: &CaseScope, policy: &Value, extra: &Value) -> Resources {
     )
 }
 
-/// One request; its answer, its log, how often it was tried and the counters are compared.
+/// Creates a case with one request, and compares its response, access log, number of attempts and the counters.
 fn case(name: String, hosts: usize, policy: Value, extra: Value, request: Request) -> Case {
     Case::new(
         GROUP,
@@ -176,7 +177,7 @@ pub fn cases() -> Vec<Case> {
     cases
 }
 
-/// Nobody listens.
+/// Returns the case for an upstream port with no listener.
 fn unreachable_upstream() -> Case {
     Case::new(
         GROUP,
@@ -192,7 +193,7 @@ fn unreachable_upstream() -> Case {
         },
         |fixture| async move {
             let mut response = fixture.send(0, &Request::get("/")).await?;
-            // The system's words for a refused connection differ.
+            // The proxies word a refused connection differently, so compare only the start of the body.
             response.body = response
                 .body
                 .split(':')
@@ -214,7 +215,7 @@ fn unreachable_upstream() -> Case {
     )
 }
 
-/// With the predicate of previous hosts no host is tried twice while there is another.
+/// With the `previous_hosts` predicate, no host is tried twice while an untried one remains.
 fn previous_hosts() -> Case {
     Case::new(
         GROUP,
@@ -272,7 +273,8 @@ fn previous_hosts() -> Case {
     )
 }
 
-/// Between tries: at most base·2^(n-1) and never more than the maximum, drawn evenly from nothing up.
+/// Creates a backoff case. The delay before retry n is uniformly random between 0 and base·2^(n-1), capped at the
+/// maximum.
 fn backoff(name: &str, extra: Value, base_ms: f64, max_ms: f64) -> Case {
     Case::new(
         GROUP,
@@ -307,12 +309,12 @@ fn backoff(name: &str, extra: Value, base_ms: f64, max_ms: f64) -> Case {
                     limit *= 2.0;
                 }
             }
-            // A busy machine may hold a few of the hundred up; a wrong rule would hold up most.
+            // A busy machine may delay a few of the 100 retries, whereas a wrong formula would delay most.
             ensure!(
                 late <= 15,
                 "{late} of 100 backoff delays exceeded their limit"
             );
-            // Of 25 draws the mean strays by a third of its limit once in ten thousand.
+            // The mean of 25 samples deviates by a third of the limit once in 10,000 runs.
             let mut times = BTreeMap::new();
             let mut limit = base_ms;
             for (index, mean) in means.iter().enumerate() {
@@ -331,7 +333,7 @@ fn backoff(name: &str, extra: Value, base_ms: f64, max_ms: f64) -> Case {
     )
 }
 
-/// Many at once may not retry more than the budget allows.
+/// Concurrent requests must not retry more often than the retry budget allows.
 fn budget(name: &str, thresholds: Value) -> Case {
     Case::new(
         GROUP,
@@ -344,7 +346,7 @@ fn budget(name: &str, thresholds: Value) -> Case {
             retried(scope, &policy, &extra)
         },
         |fixture| async move {
-            // All first tries fail together; the retries hang long enough to be counted together.
+            // All first attempts fail together, and the retries are slow enough to overlap.
             let request = Request::get("/").plan("*=503+after:400,503+after:800");
             let responses = fixture.send_concurrently(0, 20, &request).await?;
             let tried: usize = (0..20).map(|number| fixture.attempts(number).len()).sum();
@@ -353,7 +355,7 @@ fn budget(name: &str, thresholds: Value) -> Case {
             let tried = tried as f64;
             Ok(Observation {
                 exact: json!({ "failed": failed }),
-                // Which of those that fail at one moment is seen first makes one more or less.
+                // The count can vary by one, depending on the order in which simultaneous failures are handled.
                 times: BTreeMap::from([("tried".to_owned(), (tried, 1.0))]),
                 ..Observation::default()
             })

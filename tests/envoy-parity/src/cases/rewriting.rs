@@ -1,4 +1,4 @@
-//! Rewrites, redirects and answers of the proxy's own.
+//! Path and host rewrites, redirects and direct responses.
 
 use serde_json::{Value, json};
 
@@ -8,7 +8,7 @@ use crate::config::{Resources, any_host, cluster, http, merged};
 
 const GROUP: &str = "rewrite";
 
-/// A route with this match and action to one server.
+/// Creates a case with a route that forwards to one upstream, using this match and action.
 fn routed(name: &str, route_match: Value, action: Value, requests: Vec<Request>) -> Case {
     Case::exchanges(
         GROUP,
@@ -27,7 +27,7 @@ fn routed(name: &str, route_match: Value, action: Value, requests: Vec<Request>)
     )
 }
 
-/// A route that answers itself.
+/// Creates a case with a route that responds locally, with a redirect or a direct response.
 fn local_reply(
     name: &str,
     route_match: Value,

@@ -1,7 +1,7 @@
-//! Spans as a collector gets them, and access logs that choose their lines.
+//! Trace spans as a collector receives them, and access log filters.
 //!
-//! Every request is sampled here. Where that is not so the two differ on purpose: we follow the caller's decision, so that
-//! traces are whole, and an Envoy without a sampler makes its own.
+//! Every request is sampled in these cases. Otherwise the proxies differ deliberately: Trireme follows the caller's
+//! sampling decision so that traces are complete, whereas Envoy without a sampler makes its own.
 
 use std::time::Duration;
 
@@ -17,10 +17,10 @@ use crate::loopback::CaseScope;
 
 const GROUP: &str = "telemetry";
 const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
-/// Envoy sends spans at once when it has so many.
+/// Number of buffered spans at which Envoy flushes immediately.
 const SPANS: usize = 5;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// The attributes that both have.
+/// Span attributes that both proxies set.
 const ATTRIBUTES: [&str; 13] = [
     "component",
     "http.url",
@@ -130,7 +130,7 @@ fn logged(name: &str, log_filter: Value, expected: [bool; 3]) -> Case {
             fixture
                 .responses(&["*=200", "*=404", "*=reset"].map(|it| Request::get("/").plan(it)))
                 .await?;
-            // Lines come in their order.
+            // Lines are written in order, so this last request shows that the earlier ones have been logged.
             fixture
                 .send(3, &Request::get("/").header("x-last", "1"))
                 .await?;

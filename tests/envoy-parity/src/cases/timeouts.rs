@@ -1,4 +1,4 @@
-//! Timeouts of routes, tries and idle streams.
+//! Route timeouts, per-try timeouts and stream idle timeouts.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use crate::config::{cluster, one_route};
 
 const GROUP: &str = "timeout";
 
-/// One request; how long it took is compared too.
+/// Creates a case with one request, and also compares its duration.
 fn timed(name: &str, action: Value, request: Request) -> Case {
     Case::new(
         GROUP,

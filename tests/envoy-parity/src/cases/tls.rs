@@ -1,4 +1,4 @@
-//! TLS begun by the proxy, ended by it, and passed through by name.
+//! TLS origination, termination and SNI passthrough.
 
 use serde_json::{Value, json};
 
@@ -14,7 +14,7 @@ use crate::tls;
 const GROUP: &str = "tls";
 const SOCKET: &str = "envoy.transport_sockets.tls";
 
-/// A cluster's TLS; `settings` is merged into it.
+/// Builds a cluster's upstream TLS context, with `settings` merged in.
 fn upstream(ca_pem: &str, settings: Value) -> Value {
     let base = json!({
         "sni": "a.oracle.test",
@@ -34,7 +34,7 @@ fn origination(name: &str, ca: fn() -> String, settings: Value, extra: Value) ->
     managed(name, ca, settings, extra, json!({}))
 }
 
-/// The same with settings of the connection manager.
+/// Like [`origination`], with additional connection manager settings.
 fn managed(name: &str, ca: fn() -> String, settings: Value, extra: Value, manager: Value) -> Case {
     Case::exchanges(
         GROUP,
@@ -62,7 +62,7 @@ fn managed(name: &str, ca: fn() -> String, settings: Value, extra: Value, manage
     )
 }
 
-/// A chain for names, to one of the case's clusters.
+/// Builds a filter chain that forwards these server names to one of the case's clusters.
 fn chain(scope: &CaseScope, names: &[&str], to: &str) -> Value {
     let whole = tcp(scope, json!({ "cluster": scope.cluster(to) }));
     let mut chain = whole["filter_chains"][0].clone();
@@ -72,7 +72,7 @@ fn chain(scope: &CaseScope, names: &[&str], to: &str) -> Value {
     chain
 }
 
-/// By which server a client that names `name` is answered.
+/// Connects with SNI `name` and returns the response and the upstream that served it.
 async fn request_with_sni(fixture: &Fixture, number: usize, name: &str) -> anyhow::Result<Value> {
     let request = Request::get("/").header("x-key", &fixture.key(number));
     let Ok(stream) = tls::connect(fixture.scope.listener, name, &["http/1.1"]).await else {
@@ -126,7 +126,7 @@ fn passthrough(name: &'static str, default: bool) -> Case {
     )
 }
 
-/// Ended by the proxy; what the client offers decides on the protocol.
+/// Returns the case in which the proxy terminates TLS and the client's ALPN list selects the protocol.
 fn termination() -> Case {
     Case::new(
         GROUP,
@@ -186,7 +186,8 @@ fn termination() -> Case {
     )
 }
 
-/// Ended by the proxy, which asks clients for a certificate; one shows none, one the run's.
+/// Creates a case in which the proxy requests client certificates. One client presents none, and another presents the
+/// test certificate.
 fn client_certificates(name: &str, required: bool, validation: Value, manager: Value) -> Case {
     Case::new(
         GROUP,
@@ -225,7 +226,7 @@ fn client_certificates(name: &str, required: bool, validation: Value, manager: V
                 let request = Request::get("/")
                     .header("x-key", &fixture.key(number))
                     .header("x-forwarded-client-cert", "Hash=mine");
-                // A certificate that is not liked ends a connection that the client holds for made.
+                // A rejected certificate closes the connection after the client considers the handshake complete.
                 let attempt = async {
                     let to = fixture.scope.listener;
                     let stream = tls::connect_as(to, "oracle.test", &[], presents_cert).await?;
@@ -244,12 +245,12 @@ fn client_certificates(name: &str, required: bool, validation: Value, manager: V
     )
 }
 
-/// Names that a peer's certificate must have one of.
+/// Builds a SAN matcher for one DNS name.
 fn san_matcher(name: &str) -> Value {
     json!({ "match_typed_subject_alt_names": [{ "san_type": "DNS", "matcher": { "exact": name } }] })
 }
 
-/// The certificate must be for the name that the request has.
+/// With `auto_san_validation`, the upstream's certificate must be valid for the request's authority.
 fn auto_sni() -> Case {
     let options = typed(
         "envoy.extensions.upstreams.http.v3.HttpProtocolOptions",

@@ -1,4 +1,4 @@
-//! Configuration that changes under way: endpoints and routes, without a request that fails for it.
+//! Configuration updates under traffic: endpoint and route changes must not fail any request.
 
 use std::collections::BTreeMap;
 
@@ -12,15 +12,15 @@ use crate::config::{
 use crate::loopback::CaseScope;
 
 const GROUP: &str = "update";
-/// Requests after a change, to see what it did.
+/// Number of requests sent before and after a change to observe its effect.
 const REQUESTS_PER_PHASE: usize = 24;
-/// Draws of a sample by weights.
+/// Sample size for checking weights.
 const SAMPLE_SIZE: usize = 400;
-/// Numbers of requests before a change, while it comes, and after it.
+/// First request numbers of the phases during and after a change.
 const FIRST_DURING: usize = 1000;
 const FIRST_AFTER: usize = 50_000;
 
-/// What was answered, without what depends on when the change came.
+/// Returns the distinct kinds of responses, which do not depend on when the change took effect.
 fn classes(responses: &[Response]) -> Vec<String> {
     let of = |response: &Response| match response.get("x-host") {
         Some(_) => response.status.to_string(),
@@ -49,7 +49,7 @@ async fn batch(fixture: &Fixture, first: usize, count: usize) -> anyhow::Result<
     Ok(responses)
 }
 
-/// What was answered before a change, while it came, and after it.
+/// Responses received before, during and after a configuration change.
 struct Change {
     before: Vec<Response>,
     during: Vec<Response>,
@@ -57,7 +57,8 @@ struct Change {
 }
 
 impl Change {
-    /// Changes to `resources`, which are in force when `there` is answered; `count` requests before and after.
+    /// Applies `resources` and waits until `is_applied` confirms the change. Sends `count` requests before and after
+    /// it.
     async fn apply(
         fixture: &Fixture,
         resources: &Resources,
@@ -76,8 +77,8 @@ impl Change {
         })
     }
 
-    /// What was answered while the change came that neither what was before nor what is after it answers. When the
-    /// change came is chance; that nothing else is ever answered is not.
+    /// Returns the kinds of responses that occurred only during the change. The timing of a change varies, but it must
+    /// never produce such a response.
     fn transient(&self) -> Vec<String> {
         let steady = [classes(&self.before), classes(&self.after)].concat();
         let mut during = classes(&self.during);
@@ -97,7 +98,7 @@ fn by_host(responses: &[Response]) -> BTreeMap<String, u64> {
     hosts
 }
 
-/// One cluster of discovered endpoints behind discovered routes.
+/// Builds one EDS cluster behind RDS routes.
 fn start(scope: &CaseScope, hosts: &[(usize, u32)]) -> Resources {
     Resources {
         listeners: vec![rds_listener(scope)],
@@ -119,7 +120,7 @@ fn endpoints_of(scope: &CaseScope, hosts: &[(usize, u32)]) -> Value {
     endpoints(scope, "a", &hosts)
 }
 
-/// Endpoints change from `before` to `after`; a change is there when `there` is answered.
+/// Creates a case in which the endpoints change from `before` to `after`. `is_applied` detects the change.
 fn endpoint_change(
     name: &'static str,
     before: &'static [(usize, u32)],
@@ -149,7 +150,7 @@ fn endpoint_change(
     )
 }
 
-/// Routes change to `after`, which names itself the second generation.
+/// Creates a case in which the routes change to `after`, marked with `x-generation: 2`.
 fn route_change(
     name: &'static str,
     hosts: usize,
@@ -203,7 +204,7 @@ fn route_change(
     )
 }
 
-/// Weights of a split change; what each is drawn by shows in a sample.
+/// Returns the case in which the weights of a traffic split change. Samples show the weights before and after.
 fn weights() -> Case {
     let split = |scope: &CaseScope, first: u32, number: u32| {
         let destinations = json!([
@@ -252,7 +253,7 @@ fn weights() -> Case {
     .expecting("after", &[("0", 0.2), ("1", 0.8)])
 }
 
-/// A request under way keeps what it began with, whatever changes meanwhile.
+/// An in-flight request keeps its original configuration when that changes.
 fn in_flight() -> Case {
     Case::new(
         GROUP,
@@ -263,7 +264,7 @@ fn in_flight() -> Case {
             let slow = Request::get("/").plan("*=200+after:3000");
             let (before, sent) = (fixture.clone(), slow.clone());
             let waiting = tokio::spawn(async move { before.send(0, &sent).await });
-            // It has reached its server.
+            // Wait until the request has reached its upstream.
             while fixture.attempts(0).is_empty() {
                 tokio::time::sleep(std::time::Duration::from_millis(10)).await;
             }

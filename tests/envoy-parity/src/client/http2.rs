@@ -1,4 +1,4 @@
-//! Requests over HTTP/2, and over TLS: by hyper, since bytes are not what these cases are about.
+//! Client for HTTP/2 and for HTTP/1.1 over TLS. It uses hyper, because these cases do not depend on exact bytes.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -14,12 +14,12 @@ use tokio::time::Instant;
 
 use super::{RESPONSE_TIMEOUT, Request, Response};
 
-/// A connection that takes several requests at once.
+/// An HTTP/2 connection that supports concurrent requests.
 #[derive(Clone)]
 pub struct Connection(http2::SendRequest<Full<Bytes>>);
 
 impl Connection {
-    /// In the clear, by prior knowledge.
+    /// Opens a plaintext connection with prior knowledge.
     pub async fn open(to: SocketAddr) -> Result<Connection> {
         Connection::over(TcpStream::connect(to).await?).await
     }
@@ -34,7 +34,7 @@ impl Connection {
         Ok(Connection(sender))
     }
 
-    /// A stream that is reset has status 0, as a connection that ends without an answer.
+    /// Sends a request. A reset stream yields status 0, like a connection that closes without a response.
     pub async fn send(&self, request: &Request) -> Result<Response> {
         let begin = Instant::now();
         let sent = self
@@ -45,7 +45,7 @@ impl Connection {
     }
 }
 
-/// One HTTP/1.1 request over anything.
+/// Sends one HTTP/1.1 request over any stream.
 pub async fn send_http1<Io>(io: Io, request: &Request) -> Result<Response>
 where
     Io: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -74,7 +74,7 @@ fn to_hyper_request(request: &Request, http2: bool) -> Result<http::Request<Full
         .method(request.method.as_str())
         .uri(target);
     for (name, value) in &request.headers {
-        // HTTP/2 says it as the authority.
+        // HTTP/2 sends the host as `:authority`.
         if !(http2 && name == "host") {
             built = built.header(name, value);
         }

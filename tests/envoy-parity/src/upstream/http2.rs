@@ -1,7 +1,8 @@
-//! Scripted servers over HTTP/2 and over TLS, and the global rate limit service, which is one of them.
+//! Scripted upstreams for HTTP/2 and TLS, including a mock global rate limit service.
 //!
-//! Actions are the module's above, less those that need bytes: `reset` resets the stream. `trailer:NAME=VALUE` adds a
-//! trailer. A rate limit is over where a descriptor has the entry `limit` of the value `over`.
+//! They support the parent module's actions, except those that need byte-level control. `reset` resets the stream, and
+//! `trailer:NAME=VALUE` adds a trailer. A request is over the rate limit if a descriptor has the entry `limit` with the
+//! value `over`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -27,12 +28,12 @@ use super::{MAX_HANG_DURATION, Upstreams, services};
 use crate::tls;
 
 const RATE_LIMIT: &str = "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
-/// What a gRPC message has before it.
+/// Size of the prefix of a gRPC message: the compression flag and the length.
 const PREFIX_BYTES: usize = 5;
 
 pub type BoxedResponse = Response<BoxBody<Bytes, std::convert::Infallible>>;
 
-/// Takes TLS off; what the client asked for by it is part of what each request shows.
+/// Terminates TLS and serves the connection. Its SNI, ALPN and client certificate are recorded with each request.
 pub async fn serve_tls(upstreams: &Upstreams, stream: TcpStream, host: usize) -> Result<()> {
     let stream = tls::acceptor(&["h2", "http/1.1"])?.accept(stream).await?;
     let (_, session) = stream.get_ref();
@@ -166,7 +167,7 @@ async fn scripted(action: &str, host: usize, head_only: bool) -> Result<BoxedRes
     Ok(response.status(status).body(body)?)
 }
 
-/// Answers by what the descriptors say, and notes what was asked under the key among them.
+/// Mock rate limit service: decides from the descriptors, and records them under their `key` entry.
 fn rate_limit(upstreams: &Upstreams, message: &[u8], host: usize) -> Result<BoxedResponse> {
     let query = RateLimitRequest::decode(message)?;
     let entries = || query.descriptors.iter().flat_map(|one| &one.entries);
@@ -216,7 +217,7 @@ fn rate_limit(upstreams: &Upstreams, message: &[u8], host: usize) -> Result<Boxe
     grpc(&reply, 0)
 }
 
-/// A message, and a status after it.
+/// Builds a gRPC response with one message and a status trailer.
 pub fn grpc(reply: &impl prost::Message, status: u16) -> Result<BoxedResponse> {
     let mut bytes = BytesMut::new();
     bytes.put_u8(0);

@@ -1,4 +1,4 @@
-//! The PROXY protocol's header, by which a proxy says whose connection it passes on.
+//! Parser for PROXY protocol headers, which carry the original client's addresses.
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 
@@ -7,12 +7,12 @@ use serde_json::{Value, json};
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
 
-/// A line of version 1 is never longer, says the specification.
+/// Maximum length of a version 1 header, according to the specification.
 const MAX_LINE_BYTES: usize = 107;
-/// Version 2: the signature, a client's connection, TCP over IPv4, and the length of its two ends.
+/// Start of a version 2 header: the signature, the PROXY command, TCP over IPv4, and the length of the addresses.
 const V2_PREFIX: &[u8; 16] = b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0c";
 
-/// Reads a header of version 1, and no byte more.
+/// Reads exactly one version 1 header.
 pub async fn read_v1(stream: &mut TcpStream) -> Result<Value> {
     let mut line = String::new();
     while !line.ends_with("\r\n") {
@@ -27,7 +27,7 @@ pub async fn read_v1(stream: &mut TcpStream) -> Result<Value> {
     Ok(json!({ "version": 1, "from": from, "to": to }))
 }
 
-/// Reads a header of version 2, and no byte more.
+/// Reads exactly one version 2 header.
 pub async fn read_v2(stream: &mut TcpStream) -> Result<Value> {
     let mut begin = [0; V2_PREFIX.len()];
     stream.read_exact(&mut begin).await?;

@@ -1,4 +1,5 @@
-//! An authorizer that does what the request's `x-verdict` says, and a collector of spans. Both note what they are told.
+//! A mock ext_authz service that follows the request's `x-verdict` header, and a mock span collector. Both record what
+//! they receive.
 
 use std::collections::BTreeMap;
 
@@ -16,10 +17,11 @@ use crate::transcode;
 pub const CHECK_PATH: &str = "/envoy.service.auth.v3.Authorization/Check";
 pub const GRPC_EXPORT_PATH: &str = "/opentelemetry.proto.collector.trace.v1.TraceService/Export";
 pub const HTTP_EXPORT_PATH: &str = "/v1/traces";
-/// Connections have no headers: this host allows them, and others refuse them.
+/// Index of the host that allows connection-level checks, which carry no headers. All other hosts deny them.
 const ALLOWS_CONNECTIONS: usize = 1;
 
-/// A verdict is the answer in JSON, `hang`, or `broken`: a yes with a bad status after it.
+/// Handles a check request. The verdict is a `CheckResponse` in JSON, `hang`, or `broken` (an allow followed by a gRPC
+/// error status).
 pub async fn authorize(
     upstreams: &Upstreams,
     message: &[u8],
@@ -73,7 +75,7 @@ fn string_attributes(attributes: Vec<KeyValue>) -> BTreeMap<String, String> {
     pairs.collect()
 }
 
-/// Notes each span under its attribute `key`.
+/// Records each span under its `key` attribute.
 pub fn collect(upstreams: &Upstreams, message: &[u8], host: usize) -> Result<BoxedResponse> {
     let hex = |bytes: &[u8]| format!("{:x}", bytes::Bytes::copy_from_slice(bytes));
     for group in ExportTraceServiceRequest::decode(message)?.resource_spans {

@@ -1,4 +1,4 @@
-//! What the servers read from clients.
+//! Fuzz properties for input that the API server parses from clients.
 
 use serde_json::{Value, json};
 use trireme_model::kinds::{self, Kind, Kinds};
@@ -6,7 +6,7 @@ use trireme_model::schema::{self, FieldValidation};
 use trireme_model::selector::{FieldSelector, LabelSelector};
 use trireme_model::{defaults, meta, patch, protobuf, strategy, validate};
 
-/// A body in Kubernetes' protobuf form is refused, or means the same after it was written again.
+/// A Kubernetes protobuf body is either rejected or survives a round trip unchanged.
 pub fn protobuf(bytes: &[u8]) {
     let Ok(object) = protobuf::decode(bytes) else {
         return;
@@ -24,7 +24,7 @@ fn kind_of(object: &Value) -> Option<Kind> {
     Kinds::built_in().find_kind(version, name).cloned()
 }
 
-/// What a server would store; none where it refuses.
+/// Returns the object as a server would store it on create, or `None` if it is rejected.
 fn created(kind: &Kind, mut object: Value) -> Option<Value> {
     schema::check(kind, &mut object, FieldValidation::Warn).ok()?;
     defaults::apply(kind, &mut object);
@@ -33,7 +33,7 @@ fn created(kind: &Kind, mut object: Value) -> Option<Value> {
     validate::create(kind, &object).is_empty().then_some(object)
 }
 
-/// An object of any kind, in JSON or YAML, is refused, or has a form in protobuf that can be read, if it has one.
+/// A JSON or YAML object of any kind is either rejected or, if it can be encoded as protobuf, decodes again.
 pub fn objects(bytes: &[u8]) {
     let Ok((object, _)) = schema::parse_json(bytes).or_else(|_| schema::parse_yaml(bytes)) else {
         return;
@@ -44,7 +44,8 @@ pub fn objects(bytes: &[u8]) {
     }
 }
 
-/// An object, and behind it a patch of any type. A merge changes nothing the second time.
+/// Applies each patch type to an object; the input is the object followed by the patch. A merge patch must be
+/// idempotent.
 pub fn patches(bytes: &[u8]) {
     let mut both = serde_json::Deserializer::from_slice(bytes).into_iter::<Value>();
     let (Some(Ok(object)), Some(Ok(change))) = (both.next(), both.next()) else {
@@ -59,7 +60,7 @@ pub fn patches(bytes: &[u8]) {
     }
 }
 
-/// A selector is refused, or can be asked.
+/// A label or field selector is either rejected or can be evaluated.
 pub fn selectors(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
     let pod = json!({"metadata": {"name": "a", "labels": {"app": "web", "n": "3"}}});
@@ -71,7 +72,7 @@ pub fn selectors(bytes: &[u8]) {
     }
 }
 
-/// A rule in CEL is read, its types and its cost are judged, and it is tried on the default of its field.
+/// Parses a CEL rule, checks its types and cost, and evaluates it against its field's default.
 pub fn expressions(bytes: &[u8]) {
     let text = json!({"type": "string", "maxLength": 64});
     let spec = json!({"type": "object",

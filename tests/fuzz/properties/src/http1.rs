@@ -1,4 +1,4 @@
-//! HTTP/1.1 as the proxy reads it.
+//! Fuzz properties for the proxy's HTTP/1.1 parser.
 
 use bytes::{Bytes, BytesMut};
 use trireme_proxy::h1::head::{HeadEnd, Limits, MAX_HEAD_BYTES, request, response};
@@ -19,7 +19,7 @@ fn decode(parts: &[&[u8]]) -> Option<(Vec<u8>, bool)> {
     Some((data, false))
 }
 
-/// Chunks mean the same however they arrive. The first two bytes say where they are cut.
+/// A chunked body decodes the same however it is split. The first two bytes give the split point.
 pub fn chunks(bytes: &[u8]) {
     let Some((cut, bytes)) = bytes.split_first_chunk::<2>() else {
         return;
@@ -32,7 +32,8 @@ pub fn chunks(bytes: &[u8]) {
     }
 }
 
-/// What is taken as a request has one framing and one host, and its end is found wherever it is looked for.
+/// An accepted request has unambiguous framing and one host, and the end of its head is found however the input is
+/// split.
 pub fn request_head(bytes: &[u8]) {
     let mut end = HeadEnd::new(MAX_HEAD_BYTES);
     let Ok(Some(length)) = end.scan(bytes) else {
@@ -56,7 +57,7 @@ pub fn request_head(bytes: &[u8]) {
     }
 }
 
-/// Any bytes of an upstream give an answer.
+/// Parsing any upstream response head returns without panicking.
 pub fn response_head(bytes: &[u8]) {
     for method in [http::Method::GET, http::Method::HEAD, http::Method::CONNECT] {
         let _ = response(&Bytes::copy_from_slice(bytes), &method);

@@ -1,4 +1,4 @@
-//! HTTP/2 as the proxy reads it, on either side, and HPACK.
+//! Fuzz properties for the proxy's HTTP/2 server, HTTP/2 client and HPACK codec.
 
 use http::Method;
 use tokio::runtime::{Builder, Runtime};
@@ -8,7 +8,7 @@ use trireme_proxy::h2::hpack::{
 use trireme_proxy::h2::test_decoder::{Decoded, by_client, by_server};
 use trireme_proxy::h2::{Broken, Limits, Options};
 
-/// Small enough that short inputs reach each.
+/// Limits that are small enough for short inputs to reach them.
 const OPTIONS: Options = Options {
     max_streams: 4,
     stream_window: 100,
@@ -44,7 +44,7 @@ fn word(bytes: &[u8]) -> u32 {
     u32::from_be_bytes(bytes.try_into().expect("four bytes"))
 }
 
-/// The whole frames at the beginning, and what is left.
+/// Returns the complete frames at the start of `bytes`, and the remainder.
 fn frames(bytes: &[u8]) -> (Vec<Frame<'_>>, &[u8]) {
     let (mut all, mut rest) = (Vec::new(), bytes);
     while let Some((head, after)) = rest.split_first_chunk::<HEAD_BYTES>() {
@@ -63,7 +63,7 @@ fn frames(bytes: &[u8]) -> (Vec<Frame<'_>>, &[u8]) {
     (all, rest)
 }
 
-/// Time that stands still: limits by the second are the same for every input.
+/// Runs `work` with the clock paused, so that rate limits behave the same for every input.
 fn with_paused_clock<T>(work: impl FnOnce() -> T) -> T {
     thread_local! {
         static RUNTIME: Runtime = Builder::new_current_thread()
@@ -75,7 +75,7 @@ fn with_paused_clock<T>(work: impl FnOnce() -> T) -> T {
     RUNTIME.with(|runtime| runtime.block_on(async { work() }))
 }
 
-/// Octets are understood the same in one piece, in two, and in many. The first two say where they are cut.
+/// Checks that the input decodes the same whole, in two chunks and in many. The first two bytes give the split points.
 fn decode_with_splits<'a>(
     bytes: &'a [u8],
     read: impl Fn(&[&'a [u8]]) -> Decoded,
@@ -90,7 +90,8 @@ fn decode_with_splits<'a>(
     Some(seen)
 }
 
-/// What we answer are frames that every peer takes; an error is told as the last of them, and nothing else is one.
+/// Checks that the proxy's output consists of valid frames, and ends with a GOAWAY if and only if there was a protocol
+/// error. Returns the frames.
 fn check_output<'a>(seen: &'a Decoded, preface: &[u8]) -> Vec<Frame<'a>> {
     let answers = seen
         .output
@@ -119,8 +120,8 @@ fn check_output<'a>(seen: &'a Decoded, preface: &[u8]) -> Vec<Frame<'a>> {
     ours
 }
 
-/// Every whole frame was looked at: pings and settings are answered in their order, and no more of a window is given
-/// back than was used.
+/// Checks that every complete frame was processed: PING and SETTINGS are acknowledged in order, and no more
+/// flow-control window is returned than was used.
 fn check_acknowledgements(theirs: &[Frame<'_>], ours: &[Frame<'_>], broken: bool) {
     let pings = |all: &[Frame<'_>], ack: u8| -> Vec<Vec<u8>> {
         all.iter()
@@ -157,7 +158,7 @@ fn check_acknowledgements(theirs: &[Frame<'_>], ours: &[Frame<'_>], broken: bool
     );
 }
 
-/// A client's frames: what is taken as a request is one.
+/// Feeds client frames to the server and checks that every accepted request is well-formed.
 pub fn h2_server(bytes: &[u8]) {
     let Some(seen) = decode_with_splits(bytes, |chunks| by_server(chunks.iter().copied(), OPTIONS))
     else {
@@ -185,7 +186,7 @@ pub fn h2_server(bytes: &[u8]) {
         assert!(lengths.len() <= 1);
         assert_eq!(lengths.len(), usize::from(request.length.is_some()));
     }
-    // What we answer by ourselves is a head that can be read.
+    // Locally generated responses must have a decodable header block.
     let mut decoder = Decoder::new(TABLE_BYTES);
     for frame in ours.iter().filter(|frame| frame.kind == HEADERS) {
         let mut fields = Vec::new();
@@ -196,7 +197,7 @@ pub fn h2_server(bytes: &[u8]) {
     assert!(ours.iter().all(|frame| frame.kind != CONTINUATION));
 }
 
-/// A server's frames, after requests of each kind.
+/// Feeds server frames to a client that has sent requests with different methods.
 pub fn h2_client(bytes: &[u8]) {
     let sent = [Method::GET, Method::HEAD, Method::POST, Method::CONNECT];
     let read = |chunks: &[&[u8]]| by_client(&sent, chunks.iter().copied(), OPTIONS);
@@ -205,12 +206,12 @@ pub fn h2_client(bytes: &[u8]) {
     };
     let ours = check_output(&seen, PREFACE);
     check_acknowledgements(&frames(&bytes[2..]).0, &ours, seen.broken.is_some());
-    // No server opens streams, and none of ours is forgotten by whoever handles it.
+    // A server cannot open streams, and the client must not lose track of its own.
     assert!(seen.requests.is_empty());
     assert!(seen.streams.keys().copied().eq([1, 3, 5, 7]));
 }
 
-/// Blocks, one after the other; the length of each stands before it.
+/// Splits the input into blocks, each prefixed with a one-byte length.
 fn blocks(bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
     let mut rest = bytes;
     std::iter::from_fn(move || {
@@ -221,14 +222,14 @@ fn blocks(bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
     })
 }
 
-/// The fields in a decoder's table, with what they take there. Looking changes nothing.
+/// Returns the entries of a decoder's dynamic table with their sizes, without modifying it.
 fn table(decoder: &mut Decoder) -> Vec<(Field, usize)> {
     const STATIC: usize = 61;
     let mut all = Vec::new();
     for index in STATIC + 1.. {
         let block = match u8::try_from(index) {
             Ok(index @ ..127) => vec![0x80 | index],
-            // No more than 128 fields of 32 octets fit, so two octets are enough.
+            // At most 128 entries of 32 bytes fit, so a two-byte index is enough.
             _ => vec![
                 0xff,
                 u8::try_from(index - 127).expect("the table has at most 128 entries"),
@@ -242,7 +243,8 @@ fn table(decoder: &mut Decoder) -> Vec<(Field, usize)> {
     all
 }
 
-/// Writes what is written by our encoder; what it has no words for is passed over.
+/// Encodes fields with the proxy's encoder, skipping those that it cannot represent. Returns the block and the encoded
+/// fields.
 fn encode(encoder: &mut Encoder, fields: &[Field]) -> (Vec<u8>, Vec<Field>) {
     let (mut block, mut written) = (Vec::new(), Vec::new());
     encoder.begin(&mut block);
@@ -267,8 +269,8 @@ fn is_sensitive(field: &Field) -> bool {
     matches!(field, Field::Header(_, value) if value.is_sensitive())
 }
 
-/// What is read of a connection's blocks is what our encoder writes and is read again, secrets still secret; the table
-/// never holds more than was agreed. The first byte says what table the encoder's peer allows.
+/// Decoded HPACK blocks survive a round trip through the encoder, sensitive fields stay sensitive, and the dynamic
+/// table never exceeds the agreed size. The first byte sets the table size that the encoder's peer allows.
 pub fn hpack(bytes: &[u8]) {
     let Some((allowed, bytes)) = bytes.split_first() else {
         return;
@@ -288,7 +290,7 @@ pub fn hpack(bytes: &[u8]) {
         assert!(sizes.iter().all(|size| *size >= FIELD_OVERHEAD_BYTES));
         let held: usize = table(&mut decoder).iter().map(|(_, size)| size).sum();
         assert!(held <= TABLE_BYTES, "the table holds {held} bytes");
-        // Twice, so that what comes again is taken from the table.
+        // Encode twice, so that the second pass uses the dynamic table.
         for _ in 0..2 {
             let (block, written) = encode(&mut encoder, &fields);
             let mut back = Vec::new();
@@ -312,7 +314,8 @@ pub fn hpack(bytes: &[u8]) {
     }
 }
 
-/// What is decoded has this one code, with less than an octet of ones after it (RFC 7541 §5.2); every text has one.
+/// Huffman coding is canonical, with less than one byte of padding (RFC 7541 §5.2), and every string survives a round
+/// trip.
 pub fn huffman(bytes: &[u8]) {
     let (mut text, mut code) = (Vec::new(), Vec::new());
     if huffman_decode(bytes, &mut text).is_some() {

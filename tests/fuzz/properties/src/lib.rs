@@ -1,10 +1,10 @@
-//! What holds for any bytes that the network brings: no panic, no hang, and each parser's own promise.
+//! Fuzz properties for parsers of network input: no panic, no hang, and each parser's own invariants.
 //!
-//! In: bytes of somebody else's choosing. Out: nothing, or a panic that names the broken promise. `cargo fuzz`
-//! searches for such bytes (scripts/fuzz.sh); `tests/mutations.rs` tries some from a fixed seed on every run of the
-//! tests. `tests/fuzz/corpus` holds where both begin, and what once broke a promise.
+//! A property takes arbitrary bytes and panics if an invariant is violated. `cargo fuzz` searches for such inputs
+//! (`scripts/fuzz.sh`), and `tests/mutations.rs` tries mutations from a fixed seed in every test run.
+//! `tests/fuzz/corpus` has the seed inputs for both, and regression inputs.
 //!
-//! Not here: what serde_json, prost, hyper, rustls and hickory parse by themselves.
+//! Parsing done by serde_json, prost, hyper, rustls and hickory is out of scope.
 
 #![forbid(unsafe_code)]
 
@@ -14,10 +14,10 @@ mod http2;
 mod node;
 mod proxy;
 
-/// Panics where the promise is broken.
+/// A function that panics if its invariant is violated.
 pub type Property = fn(&[u8]);
 
-/// All by name, which is also that of its folder of the corpus.
+/// All properties by name. The name is also the property's corpus directory.
 pub const PROPERTIES: &[(&str, Property)] = &[
     ("chunks", http1::chunks),
     ("client_hello", proxy::client_hello),
@@ -40,10 +40,10 @@ pub const PROPERTIES: &[(&str, Property)] = &[
     ("xds", proxy::xds),
 ];
 
-/// Tries one property.
+/// Runs one property on `bytes`.
 ///
 /// # Panics
-/// When it does not hold, or there is none of that name.
+/// Panics if the property is violated or the name is unknown.
 pub fn check(name: &str, bytes: &[u8]) {
     let found = PROPERTIES.iter().find(|(known, _)| *known == name);
     let (_, property) = found.unwrap_or_else(|| panic!("unknown property {name}"));

@@ -1,4 +1,4 @@
-//! What node agents read: questions about names, and sessions of exec and port-forward.
+//! Fuzz properties for input that the node agent parses: DNS queries, and exec and port-forward sessions.
 
 use std::future::Future;
 use std::net::Ipv4Addr;
@@ -13,14 +13,14 @@ use tokio_tungstenite::tungstenite::protocol::Role;
 use trireme_network::dns::{ServiceAddress, ServiceRecord, Snapshot, answer_datagram};
 use trireme_stream::{BackendError, ExecBackend, Process, StreamOptions, wire};
 
-/// The largest datagram that any client is sent.
+/// Largest DNS response datagram sent to any client.
 const DATAGRAM_BYTES: usize = 1232;
-/// In-memory connections of this size make sessions stop and go on.
+/// Buffer size of the in-memory connections, small enough to cause backpressure.
 const PIPE_BYTES: usize = 1024;
-/// A session that is not over by then, in the runtime's own time, hangs.
+/// A session that has not finished after this much virtual time counts as hung.
 const HANG_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// A question gets one answer, of its number, that fits; anything else gets none.
+/// A DNS response, if there is one, has the query's ID and fits in a datagram.
 pub fn dns(bytes: &[u8]) {
     let service = |name: &str, address| ServiceRecord {
         namespace: "shop".into(),
@@ -47,7 +47,7 @@ pub fn dns(bytes: &[u8]) {
     }
 }
 
-/// Runs a session in paused time: what waits for nothing but a timer is over at once.
+/// Runs a session with the clock paused, so that timers fire immediately when nothing else can run.
 fn finish(session: impl Future<Output = ()>) {
     let runtime = Builder::new_current_thread()
         .enable_time()
@@ -59,7 +59,7 @@ fn finish(session: impl Future<Output = ()>) {
         .expect("the session must not hang");
 }
 
-/// Any bytes of a client end in a closed connection.
+/// An SPDY session terminates for any client input.
 pub fn spdy(bytes: &[u8]) {
     let (client, server) = tokio::io::duplex(PIPE_BYTES);
     let (mut responses, mut requests) = tokio::io::split(client);
@@ -78,7 +78,7 @@ pub fn spdy(bytes: &[u8]) {
     });
 }
 
-/// Header blocks, one after the other; lengths stand before each.
+/// Decodes a sequence of SPDY header blocks, each prefixed with a one-byte length.
 pub fn spdy_headers(bytes: &[u8]) {
     let mut blocks = Vec::new();
     let mut rest = bytes;
@@ -90,7 +90,7 @@ pub fn spdy_headers(bytes: &[u8]) {
     let _ = wire::spdy_headers(&blocks);
 }
 
-/// A process that gives back what it is given.
+/// An exec backend that echoes stdin to stdout.
 struct Echo;
 
 impl ExecBackend for Echo {
@@ -112,8 +112,8 @@ impl ExecBackend for Echo {
     }
 }
 
-/// Messages of any content, in any of the subprotocols, end in a closed session. The first byte says which one; of
-/// each message the first byte is its length.
+/// A WebSocket exec session terminates for any messages in any subprotocol. The first byte selects the subprotocol, and
+/// each message is prefixed with a one-byte length.
 pub fn websocket(bytes: &[u8]) {
     const PROTOCOLS: [&str; 4] = [
         "v5.channel.k8s.io",

@@ -1,4 +1,4 @@
-//! What else the proxy reads: the first bytes of a connection, and its configuration.
+//! Fuzz properties for the proxy's protocol detection and xDS parsing.
 
 use trireme_proxy::client_hello::{MAX_BYTES, Peeked, peek};
 use trireme_proxy::detect::{Detected, http, is_tls};
@@ -9,18 +9,19 @@ use trireme_proxy_core::upstream::LiveConfig;
 use trireme_xds::pb::google::protobuf::Any;
 use trireme_xds::{Kind, parse};
 
-/// Any bytes give an answer, no prefix asks for more than the limit, and what was seen of a prefix stays.
+/// ClientHello inspection never needs more than the size limit, and a result for a prefix does not change with more
+/// input.
 pub fn client_hello(bytes: &[u8]) {
     let result = peek(bytes);
     assert!(result != Peeked::Incomplete || bytes.len() < MAX_BYTES);
-    // Every prefix would take quadratic time.
+    // Test only two prefixes, because testing all would take quadratic time.
     for cut in [bytes.len() / 2, bytes.len().saturating_sub(1)] {
         let early = peek(&bytes[..cut]);
         assert!(early == Peeked::Incomplete || early == result);
     }
 }
 
-/// A decision stands, whatever follows.
+/// A protocol detection result does not change with more input.
 pub fn detect(bytes: &[u8]) {
     for detector in [http, is_tls] {
         let whole = detector(bytes);
@@ -31,7 +32,7 @@ pub fn detect(bytes: &[u8]) {
     }
 }
 
-/// A resource is refused, or can be put in force. The first byte says of which kind it is.
+/// An xDS resource is either rejected or can be applied. The first byte selects its type.
 pub fn xds(bytes: &[u8]) {
     const KINDS: [Kind; 5] = [
         Kind::Cluster,
@@ -55,6 +56,6 @@ pub fn xds(bytes: &[u8]) {
     known.put(parsed);
     let snapshot = Snapshot::default().with(&known.update(&Snapshot::default()));
     let live = LiveConfig::default().update(snapshot.clone(), Nanos(0));
-    // And again over itself, as a changed resource would be.
+    // Apply it again, as an update of the resource would.
     let _ = live.update(snapshot, Nanos(1));
 }

@@ -1,4 +1,5 @@
-//! Every property, for the corpus and for what a fixed seed makes of it: the same bytes on every machine.
+//! Runs every property on its corpus and on mutations from a fixed seed, so that the inputs are the same on every
+//! machine.
 
 use std::panic::catch_unwind;
 use std::path::Path;
@@ -9,9 +10,10 @@ use rand_chacha::ChaCha8Rng;
 use trireme_fuzz::PROPERTIES;
 
 const SEED: u64 = 0x7472_6972_656d_6500;
-/// Of each property. All together take about five seconds; `make test-long` searches by `cargo fuzz` for longer.
+/// Mutations per property. All properties together take about five seconds; `make test-long` runs `cargo fuzz` for
+/// longer.
 const MUTATIONS: usize = 20_000;
-/// One input is changed this often at most.
+/// Maximum number of changes to one input.
 const MAX_CHANGES: usize = 8;
 const MAX_BYTES: usize = 4096;
 
@@ -41,7 +43,7 @@ fn mutate(corpus: &[Vec<u8>], rng: &mut ChaCha8Rng) -> Vec<u8> {
         match rng.random_range(0..8) {
             0 if at < bytes.len() => bytes[at] ^= 1 << rng.random_range(0..8),
             1 if at < bytes.len() => bytes[at] = rng.random(),
-            // The values at which lengths and numbers turn over.
+            // Boundary values at which lengths and integers overflow.
             2 if at < bytes.len() => {
                 bytes[at] = *[0, 1, 0x7f, 0x80, 0xff].choose(rng).expect("some");
             }

@@ -1,4 +1,5 @@
-//! Those outside a proxy whom it asks or tells, and whom policies and Telemetries name.
+//! MeshConfig `extensionProviders`: external authorizers, trace collectors and access logs that AuthorizationPolicies
+//! and Telemetry resources refer to by name.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,13 +10,13 @@ use serde_json::Value;
 use super::MeshConfig;
 use crate::istio::Duration;
 
-/// Providers that every mesh has: the servers' own store of traces, the proxy's output, and its metrics.
+/// Built-in providers: the servers' trace store, the proxy's standard output, and the proxy's metrics.
 pub const BUILT_IN_TRACING: &str = "trireme";
 pub const BUILT_IN_ACCESS_LOG: &str = "envoy";
 pub const BUILT_IN_METRICS: &str = "prometheus";
 
 message! {
-    /// A name, and one of the rest.
+    /// An extension provider: a name and exactly one provider type.
     pub struct Provider {
         pub name: String,
         pub envoy_ext_authz_http: Option<Authorizer>,
@@ -24,15 +25,16 @@ message! {
         pub envoy_file_access_log: Option<FileLog>,
     }
 
-    /// Whom a Telemetry means that names nobody; they hold without any Telemetry, too.
+    /// The providers for a Telemetry that names none. They also apply when there is no Telemetry.
     pub struct DefaultProviders {
         pub tracing: Vec<String>,
         pub access_logging: Vec<String>,
     }
 
-    /// Who decides for policies with the action CUSTOM. What is about paths and headers is for HTTP alone.
+    /// An ext_authz server for AuthorizationPolicies with the action `CUSTOM`. The path and header options apply only
+    /// to HTTP servers.
     pub struct Authorizer {
-        /// `HOST` or `NAMESPACE/HOST`
+        /// `HOST` or `NAMESPACE/HOST`.
         pub service: String,
         #[serde(deserialize_with = "number")]
         pub port: u32,
@@ -56,7 +58,7 @@ message! {
         pub pack_as_bytes: bool,
     }
 
-    /// Who takes spans by OTLP: over gRPC, unless `http` is there.
+    /// An OTLP trace collector. Spans are exported over gRPC unless `http` is set.
     pub struct Collector {
         pub service: String,
         #[serde(deserialize_with = "number")]
@@ -83,12 +85,12 @@ message! {
 
     pub struct LogFormat {
         pub text: String,
-        /// Fields of JSON; if empty, the usual ones.
+        /// The fields of a JSON log entry. If empty, the default fields are used.
         pub labels: Option<BTreeMap<String, String>>,
     }
 }
 
-/// Protobuf's JSON takes numbers in quotes, too.
+/// Deserializes a number that may be quoted, as protobuf JSON allows.
 fn number<'de, D: Deserializer<'de>>(from: D) -> Result<u32, D::Error> {
     let raw = Value::deserialize(from)?.to_string();
     let parsed = raw.trim_matches('"').parse();
@@ -108,12 +110,12 @@ impl Provider {
         authorizer.or(collector)
     }
 
-    /// Of its service, where that is said.
+    /// Returns the namespace of the provider's service, if specified.
     pub fn namespace(&self) -> Option<&str> {
         Some(self.raw_service()?.0.split_once('/')?.0)
     }
 
-    /// Host and port, of one that is reached over the network.
+    /// Returns the host and port of a provider that is reached over the network.
     pub fn service(&self) -> Option<(&str, u32)> {
         let (service, port) = self.raw_service()?;
         Some((service.rsplit('/').next()?, port))

@@ -1,4 +1,4 @@
-//! Kinds of the group admissionregistration.k8s.io: webhooks and policies that are asked about writes.
+//! Kinds of the group `admissionregistration.k8s.io`: admission webhooks and admission policies.
 
 use serde_json::{Map, Value, json};
 
@@ -33,7 +33,7 @@ fn default_matching(map: &mut Map<String, Value>) {
     }
 }
 
-/// What an entry of a webhook configuration may leave out.
+/// Applies the defaults to one entry of a webhook configuration.
 fn default_webhook(webhook: &mut Value) {
     let map = map_mut(webhook);
     default(map, "failurePolicy", "Fail");
@@ -48,7 +48,7 @@ fn default_webhook(webhook: &mut Value) {
     }
 }
 
-/// What the requests of a policy or a binding may leave out, under `field`.
+/// Applies the defaults to the `MatchResources` in `field` of a policy or binding.
 fn default_match_resources(spec: &mut Map<String, Value>, field: &str) {
     if let Some(resources) = spec.get_mut(field)
         && resources.is_object()
@@ -94,7 +94,7 @@ fn webhook_cells(object: &Value, now: jiff::Timestamp) -> Vec<Value> {
     vec![meta::name(object).into(), webhooks.into(), age(object, now)]
 }
 
-/// Columns of a policy, the second of which says how many of its expressions there are.
+/// Returns the table columns of a policy. `expressions` is the column that counts its validations or mutations.
 fn policy_columns(expressions: Column<'static>) -> Vec<Column<'static>> {
     vec![
         Column::NAME,

@@ -1,4 +1,4 @@
-//! MutatingAdmissionPolicy: changes that expressions make to what is written.
+//! MutatingAdmissionPolicy: CEL expressions that mutate objects during admission.
 
 use serde_json::Value;
 

@@ -1,4 +1,4 @@
-//! MutatingAdmissionPolicy as v1beta1 has it: the same in every field.
+//! MutatingAdmissionPolicy in v1beta1, which has the same fields as v1.
 
 use serde_json::Value;
 

@@ -1,4 +1,4 @@
-//! MutatingWebhookConfiguration: webhooks that may change what is written.
+//! MutatingWebhookConfiguration: admission webhooks that can modify objects.
 
 use serde_json::Value;
 

@@ -1,4 +1,4 @@
-//! ValidatingAdmissionPolicy: expressions that what is written must fulfil.
+//! ValidatingAdmissionPolicy: CEL expressions that validate requests during admission.
 
 use serde_json::Value;
 

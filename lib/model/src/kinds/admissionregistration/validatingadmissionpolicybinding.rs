@@ -1,4 +1,4 @@
-//! ValidatingAdmissionPolicyBinding: where a policy holds, and with which parameters.
+//! ValidatingAdmissionPolicyBinding: binds a policy to resources and parameters.
 
 use serde_json::Value;
 

@@ -1,4 +1,4 @@
-//! ValidatingWebhookConfiguration: webhooks that may refuse what is written.
+//! ValidatingWebhookConfiguration: admission webhooks that can reject requests.
 
 use serde_json::Value;
 

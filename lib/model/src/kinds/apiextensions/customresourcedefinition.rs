@@ -1,4 +1,4 @@
-//! CustomResourceDefinition: a kind that users bring. What comes of it is in [`crate::kinds::custom`].
+//! CustomResourceDefinition (CRD). The kinds that a CRD defines are built in [`crate::kinds::custom`].
 
 use serde_json::{Value, json};
 
@@ -26,18 +26,18 @@ pub static ROW: Row = Row {
     )
 };
 
-/// Keeps a definition until no object of its kind is left.
+/// Finalizer that keeps a CRD until all of its custom resources are deleted.
 pub const CLEANUP_FINALIZER: &str = "customresourcecleanup.apiextensions.k8s.io";
 
 struct CustomResourceDefinition;
 
-/// The version in whose form objects are kept.
+/// Returns the name of the CRD's storage version.
 fn storage_version(object: &Value) -> Option<&str> {
     let mut versions = items(&object["spec"]["versions"]).iter();
     versions.find(|it| it["storage"] == true)?["name"].as_str()
 }
 
-/// Notes that objects may be in the form of today's storage version.
+/// Adds the current storage version to `status.storedVersions`.
 fn record_stored_version(object: &mut Value) {
     let Some(version) = storage_version(object).map(Value::from) else {
         return;
@@ -52,7 +52,7 @@ fn record_stored_version(object: &mut Value) {
     }
 }
 
-/// Sets a condition; its time moves when its status does.
+/// Sets a condition. `lastTransitionTime` changes only if the status does.
 pub fn set_condition(
     object: &mut Value,
     kind: &str,
@@ -126,7 +126,7 @@ impl Rules for CustomResourceDefinition {
         record_stored_version(new);
     }
 
-    /// Its objects go first.
+    /// Adds the cleanup finalizer, so that the custom resources are deleted before the CRD.
     fn prepare_delete(&self, object: &mut Value, now: jiff::Timestamp) {
         let mut finalizers = meta::finalizers(object);
         if !finalizers.iter().any(|one| one == CLEANUP_FINALIZER) {

@@ -1,5 +1,5 @@
-//! APIService: who answers for a group in one of its versions, this program itself or a server behind a Service. What comes
-//! of it is in [`crate::aggregation`].
+//! APIService: registers a group version as served locally or by an extension API server behind a Service. See
+//! [`crate::aggregation`].
 
 use serde_json::{Value, json};
 
@@ -29,7 +29,7 @@ pub static ROW: Row = Row {
     )
 };
 
-/// The one built-in group that servers for it take over: metrics-server and its like.
+/// The only built-in group that an extension API server, such as metrics-server, may take over.
 const OVERRIDABLE_GROUP: &str = "metrics.k8s.io";
 const MAX_GROUP_PRIORITY: i64 = 20_000;
 const MAX_VERSION_PRIORITY: i64 = 1_000;
@@ -50,7 +50,7 @@ impl Rules for ApiService {
         true
     }
 
-    /// What this program answers for needs no look.
+    /// A local APIService is available at once, without an availability check.
     fn initial_status(&self, object: &Value) -> Option<Value> {
         if !is_local(object) {
             return Some(json!({}));
@@ -64,7 +64,7 @@ impl Rules for ApiService {
         }]}))
     }
 
-    /// `v1.` is the core group's.
+    /// Names only need to be path segments, because the core group's APIService is named `v1.`.
     fn validate_name(&self, name: &str) -> Vec<String> {
         name::path_segment(name)
     }

@@ -1,4 +1,4 @@
-//! ControllerRevision: what a DaemonSet or StatefulSet looked like at one time.
+//! ControllerRevision: an immutable snapshot of a DaemonSet's or StatefulSet's template.
 
 use serde_json::Value;
 

@@ -1,4 +1,4 @@
-//! DaemonSet: a pod on every node that fits.
+//! DaemonSet: runs one pod on every eligible node.
 
 use serde_json::{Value, json};
 

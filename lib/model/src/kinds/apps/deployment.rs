@@ -1,4 +1,4 @@
-//! Deployment: pods of one template, replaced step by step when it changes.
+//! Deployment: replicated pods with rolling updates when the template changes.
 
 use serde_json::{Value, json};
 
@@ -50,12 +50,12 @@ impl Rules for Deployment {
         true
     }
 
-    // Its replica sets carry them.
+    // Annotations are copied to the ReplicaSets, so changing them increments the generation.
     fn annotations_bump_generation(&self) -> bool {
         true
     }
 
-    /// Its controller goes by the labels.
+    /// Status updates cannot change the labels, which the Deployment controller depends on.
     fn prepare_status(&self, new: &mut Value, old: &Value) {
         let labels = old["metadata"].get("labels").cloned();
         let metadata = meta::metadata_mut(new);

@@ -1,4 +1,4 @@
-//! Kinds of the group apps.
+//! Kinds of the group `apps`.
 
 pub(super) mod controllerrevision;
 pub(super) mod daemonset;

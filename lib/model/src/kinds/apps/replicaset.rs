@@ -1,4 +1,4 @@
-//! ReplicaSet: as many pods of one template as asked for.
+//! ReplicaSet: maintains a desired number of pods from one template.
 
 use serde_json::{Value, json};
 
@@ -98,7 +98,7 @@ impl Rules for ReplicaSet {
     }
 }
 
-/// The columns of what keeps a number of pods.
+/// Returns the table columns shared by ReplicaSet and ReplicationController.
 pub(in crate::kinds) fn columns() -> Vec<Column<'static>> {
     vec![
         Column::NAME,

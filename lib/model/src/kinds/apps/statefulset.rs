@@ -1,4 +1,4 @@
-//! StatefulSet: pods with names and storage of their own, one after the other.
+//! StatefulSet: ordered pods with stable names and their own persistent storage.
 
 use std::collections::BTreeSet;
 
@@ -30,7 +30,7 @@ pub static ROW: Row = Row {
     )
 };
 
-/// What may change after creation.
+/// The spec fields that can be changed after creation.
 const MUTABLE: [&str; 7] = [
     "replicas",
     "ordinals",
@@ -162,7 +162,7 @@ fn child_of<'a>(
     map_mut(map.entry(field).or_insert_with(|| json!({})))
 }
 
-/// The specification with a volume in its template for each claim, as its pods have.
+/// Returns the spec with a volume added to the pod template for each claim template, as its pods will have.
 fn with_volumes(spec: &Value) -> Value {
     let mut spec = spec.clone();
     let mut seen = BTreeSet::new();

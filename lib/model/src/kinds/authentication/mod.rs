@@ -1,4 +1,4 @@
-//! Kinds of authentication.k8s.io: questions about who asks.
+//! Kinds of the group `authentication.k8s.io`: reviews that return a user's identity.
 
 pub(super) mod selfsubjectreview;
 pub(super) mod tokenreview;

@@ -1,4 +1,4 @@
-//! SelfSubjectReview: who am I?
+//! SelfSubjectReview: returns the identity of the requesting user.
 
 use crate::kinds::row::{Row, review};
 use crate::kinds::rules::Plain;

@@ -1,4 +1,4 @@
-//! TokenReview: whose token is this?
+//! TokenReview: authenticates a token and returns its user.
 
 use serde_json::Value;
 

@@ -1,4 +1,4 @@
-//! LocalSubjectAccessReview: may somebody else do this in this namespace?
+//! LocalSubjectAccessReview: checks whether a given user may perform an action in one namespace.
 
 use serde_json::Value;
 

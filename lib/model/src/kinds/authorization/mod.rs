@@ -1,4 +1,4 @@
-//! Kinds of authorization.k8s.io: questions about permissions.
+//! Kinds of the group `authorization.k8s.io`: access reviews.
 
 pub(super) mod localsubjectaccessreview;
 pub(super) mod selfsubjectaccessreview;

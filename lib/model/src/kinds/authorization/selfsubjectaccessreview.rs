@@ -1,4 +1,4 @@
-//! SelfSubjectAccessReview: may I do this?
+//! SelfSubjectAccessReview: checks whether the requesting user may perform an action.
 
 use serde_json::{Value, json};
 
@@ -25,7 +25,7 @@ impl Rules for SelfSubjectAccessReview {
     }
 }
 
-/// Reviews ask about a resource or about a path.
+/// Validates that exactly one of `resourceAttributes` and `nonResourceAttributes` is set.
 pub(super) fn check_attributes(spec: &Value, errors: &mut Errors) {
     let (resource, path) = (&spec["resourceAttributes"], &spec["nonResourceAttributes"]);
     if !resource.is_null() && !path.is_null() {
@@ -47,7 +47,7 @@ pub(super) fn check_attributes(spec: &Value, errors: &mut Errors) {
     check_selectors(spec, errors);
 }
 
-/// A question may be about the objects that selectors choose, each as a text or in parts.
+/// Validates the field and label selectors of a review. Each has either `rawSelector` or `requirements`.
 pub(super) fn check_selectors(spec: &Value, errors: &mut Errors) {
     for field in ["fieldSelector", "labelSelector"] {
         let selector = &spec["resourceAttributes"][field];
@@ -75,7 +75,7 @@ pub(super) fn check_selectors(spec: &Value, errors: &mut Errors) {
                 &path,
                 &mut selector_errors,
             );
-            // An operator of a later release narrows nothing.
+            // Tolerate unknown operators from later releases. They do not narrow the request.
             selector_errors.retain(|error| !error.field.ends_with(".operator"));
             errors.extend(selector_errors.into_iter().map(|error| FieldError {
                 field: error.field.replace("matchExpressions", "requirements"),

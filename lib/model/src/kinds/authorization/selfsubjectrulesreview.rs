@@ -1,4 +1,4 @@
-//! SelfSubjectRulesReview: what may I do in this namespace?
+//! SelfSubjectRulesReview: lists the actions that the requesting user may perform in a namespace.
 
 use serde_json::Value;
 

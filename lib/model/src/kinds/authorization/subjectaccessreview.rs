@@ -1,4 +1,4 @@
-//! SubjectAccessReview: may somebody else do this?
+//! SubjectAccessReview: checks whether a given user may perform an action.
 
 use serde_json::Value;
 
@@ -28,7 +28,7 @@ impl Rules for SubjectAccessReview {
     }
 }
 
-/// Whom a review is about.
+/// Validates that the review specifies a user or a group.
 pub(super) fn check_subject(spec: &Value, errors: &mut Errors) {
     if text(spec, "user").is_empty() && items(&spec["groups"]).is_empty() {
         errors.push(FieldError::invalid(

@@ -1,4 +1,4 @@
-//! HorizontalPodAutoscaler: as many pods as their use asks for, within bounds.
+//! HorizontalPodAutoscaler (`autoscaling/v2`): scales a workload between a minimum and a maximum based on metrics.
 
 use serde_json::{Map, Value, json};
 
@@ -28,15 +28,15 @@ pub static ROW: Row = Row {
     )
 };
 
-/// Of what is asked for where a manifest names no metric.
+/// The default target CPU utilization, in percent of requests, if the spec has no metrics.
 const DEFAULT_CPU_UTILIZATION: i64 = 80;
 const MAX_PERIOD_SECONDS: i64 = 1800;
 const MAX_WINDOW_SECONDS: i64 = 3600;
-/// Metrics that the table shows before it counts the rest.
+/// The number of metrics shown in the table. Further metrics are only counted.
 const MAX_DISPLAYED_METRICS: usize = 2;
 const UNKNOWN: &str = "<unknown>";
 
-/// Types of metrics, and the field that says more of each.
+/// The metric source types, each with the field that configures it.
 pub(super) const SOURCES: [(&str, &str); 5] = [
     ("ContainerResource", "containerResource"),
     ("External", "external"),
@@ -146,7 +146,7 @@ impl Rules for HorizontalPodAutoscaler {
     }
 }
 
-/// The defaults that both directions have.
+/// Applies the defaults shared by `scaleUp` and `scaleDown`.
 fn default_scaling_rules(rules: &mut Map<String, Value>, policies: Value) {
     default(rules, "selectPolicy", "Max");
     default(rules, "policies", policies);
@@ -230,7 +230,7 @@ fn check_metric(metric: &Value, path: &str, errors: &mut Errors) {
     check_target(type_, &source["target"], &format!("{path}.target"), errors);
 }
 
-/// How much is wanted, in the one form that a type of metric can be compared in.
+/// Validates a metric target, which must use a value type that the metric source supports.
 fn check_target(type_: &str, target: &Value, path: &str, errors: &mut Errors) {
     let of_type = format!("{path}.type");
     match text(target, "type") {
@@ -381,7 +381,7 @@ pub(super) fn cells(object: &Value, now: jiff::Timestamp) -> Vec<Value> {
     ]
 }
 
-/// `cpu: 20%/50%, memory: 80Mi/100Mi + 1 more...`
+/// Formats the Targets column, such as `cpu: 20%/50%, memory: 80Mi/100Mi + 1 more...`.
 fn targets(desired: &[Value], found: &[Value]) -> String {
     let shown = desired.iter().take(MAX_DISPLAYED_METRICS).enumerate();
     let shown: Vec<String> = shown

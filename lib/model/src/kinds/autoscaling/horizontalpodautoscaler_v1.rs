@@ -1,5 +1,5 @@
-//! HorizontalPodAutoscaler as autoscaling/v1 has it: the same objects, with room for a share of CPU alone. What else they
-//! say stands in annotations, as Kubernetes keeps it there.
+//! HorizontalPodAutoscaler in `autoscaling/v1`, a view of the v2 objects that only has fields for CPU utilization. As
+//! in Kubernetes, the other v2 fields round-trip through annotations.
 
 use serde_json::{Map, Value, json};
 
@@ -35,7 +35,7 @@ const CPU_CURRENT: &str = "currentCPUUtilizationPercentage";
 
 struct HorizontalPodAutoscaler;
 
-/// What is the same in both versions is v2's, which is the one that is checked and stored.
+/// Only conversion is needed here: objects are defaulted, validated and stored as v2.
 impl Rules for HorizontalPodAutoscaler {
     fn to_stored(&self, object: &mut Value) {
         let metrics = take_annotation(object, METRICS);
@@ -90,7 +90,7 @@ impl Rules for HorizontalPodAutoscaler {
             }
         }
         if let Some(status) = object.get_mut("status").map(map_mut) {
-            // Required in this version alone.
+            // `currentReplicas` is required only in v1.
             status.entry("currentReplicas").or_insert(json!(0));
             let current = status.remove("currentMetrics").unwrap_or_default();
             let utilization = items(&current).iter().find_map(|it| {
@@ -133,7 +133,7 @@ impl Rules for HorizontalPodAutoscaler {
     }
 }
 
-/// Takes the value out of an annotation. What cannot be read is as if it were not there, as in Kubernetes.
+/// Removes an annotation and returns its JSON value. As in Kubernetes, an unparsable value is ignored.
 fn take_annotation(object: &mut Value, annotation: &str) -> Option<Value> {
     let metadata = object.get_mut("metadata")?.as_object_mut()?;
     let annotations = metadata.get_mut("annotations")?.as_object_mut()?;
@@ -149,7 +149,8 @@ fn is_cpu_utilization(metric: &Value) -> bool {
     text(resource, "name") == "cpu" && !resource["target"]["averageUtilization"].is_null()
 }
 
-/// Where v2 has what v1's form of a metric names: `side` is `target` of what is wanted and `current` of what is.
+/// Maps the v1 field names of a metric source to v2 field paths. `side` is `target` for the spec and `current` for the
+/// status.
 fn field_mapping(source: &str, side: &'static str) -> Vec<(String, Vec<&'static str>)> {
     let flat = |old: &str, new: &'static str| (old.to_owned(), vec![new]);
     let metric = |old: &str, new: &'static str| (old.to_owned(), vec!["metric", new]);
@@ -182,7 +183,7 @@ fn field_mapping(source: &str, side: &'static str) -> Vec<(String, Vec<&'static 
     }
 }
 
-/// Metrics of v1's form in v2's.
+/// Converts metrics from v1 to v2.
 fn metrics_to_v2(metrics: Option<&Value>, side: &'static str) -> Vec<Value> {
     let convert = |metric: &Value| {
         let mut new = json!({"type": metric["type"]});
@@ -210,7 +211,7 @@ fn metrics_to_v2(metrics: Option<&Value>, side: &'static str) -> Vec<Value> {
     metrics.map_or(&[][..], items).iter().map(convert).collect()
 }
 
-/// Metrics of v2's form in v1's.
+/// Converts metrics from v2 to v1.
 fn metrics_to_v1<'a>(metrics: impl Iterator<Item = &'a Value>, side: &'static str) -> Value {
     let convert = |metric: &Value| {
         let mut old = json!({"type": metric["type"]});

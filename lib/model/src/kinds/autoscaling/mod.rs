@@ -1,4 +1,4 @@
-//! Kinds of the group autoscaling.
+//! Kinds of the group `autoscaling`.
 
 pub(super) mod horizontalpodautoscaler;
 pub(super) mod horizontalpodautoscaler_v1;

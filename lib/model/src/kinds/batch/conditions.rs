@@ -1,10 +1,10 @@
-//! What the conditions of a Job say.
+//! Reads the status conditions of a Job.
 
 use serde_json::Value;
 
 use crate::validate::{items, text};
 
-/// Whether the condition is there and true.
+/// Returns true if the condition is present with the status `True`.
 pub(super) fn has(status: &Value, condition: &str) -> bool {
     items(&status["conditions"])
         .iter()

@@ -1,4 +1,4 @@
-//! CronJob: a Job at each of its times.
+//! CronJob: creates Jobs on a cron schedule.
 
 use serde_json::{Value, json};
 
@@ -28,7 +28,7 @@ pub static ROW: Row = Row {
     )
 };
 
-/// A Job's name is a CronJob's with ten digits and a dash behind it, and its pods' labels hold 63.
+/// Maximum length of a CronJob name. Job names append a dash and ten digits, and must fit in a 63-character pod label.
 const MAX_NAME_BYTES: usize = 52;
 
 struct CronJob;
@@ -66,7 +66,7 @@ impl Rules for CronJob {
             errors,
         );
         let template = &spec["jobTemplate"];
-        // Checked as the Job that it becomes.
+        // Validate the template with the defaults of the Job that it will become.
         let mut job_spec = template["spec"].clone();
         job::default_spec(map_mut(&mut job_spec));
         job::check_spec(&job_spec, "spec.jobTemplate.spec", errors);
@@ -151,7 +151,7 @@ impl Rules for CronJob {
     }
 }
 
-/// A Job's own defaults come with the Job; only its pods' are filled in here.
+/// Defaults only the pod template. Job defaults are applied when each Job is created.
 fn default_pod_template(spec: &mut serde_json::Map<String, Value>) {
     crate::defaults::template(spec);
 }

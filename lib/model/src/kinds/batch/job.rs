@@ -1,4 +1,4 @@
-//! Job: pods that are to end, and that have ended well when it is done.
+//! Job: runs pods until a given number of them have succeeded.
 
 use serde_json::{Value, json};
 
@@ -30,11 +30,11 @@ pub static ROW: Row = Row {
     )
 };
 
-/// Labels by which a Job's pods are selected and found; the second of each pair is from before they had a prefix.
+/// Labels that identify a Job's pods. The second of each pair is the legacy key without a prefix.
 const OWNER_LABELS: [&str; 2] = ["batch.kubernetes.io/controller-uid", "controller-uid"];
 const NAME_LABELS: [&str; 2] = ["batch.kubernetes.io/job-name", "job-name"];
 
-/// Most pods at once, and most failed indexes, of a Job whose pods have indexes.
+/// The limit on `parallelism` and `maxFailedIndexes` of an Indexed Job.
 const MAX_INDEXED_PODS: i64 = 100_000;
 
 struct Job;
@@ -68,7 +68,7 @@ impl Rules for Job {
         true
     }
 
-    /// Without `manualSelector` a Job selects the pods that carry its own uid.
+    /// Generates the selector and template labels from the Job's UID, unless `manualSelector` is set.
     fn prepare_create(&self, object: &mut Value) {
         if object["spec"]["manualSelector"] == true {
             return;
@@ -87,7 +87,7 @@ impl Rules for Job {
         }
         let selector = spec.entry("selector").or_insert_with(|| json!({}));
         default(child(selector, "matchLabels"), OWNER_LABELS[0], uid);
-        // A Job without labels has those of its pods.
+        // Default again, so that a Job without labels inherits the generated template labels.
         Rules::default(self, object);
     }
 
@@ -246,7 +246,7 @@ impl Rules for Job {
     }
 }
 
-/// What a Job's specification gets where it is silent, also as the template of a CronJob.
+/// Applies the defaults to a Job spec. Also used to validate a CronJob's Job template.
 pub(super) fn default_spec(spec: &mut serde_json::Map<String, Value>) {
     if !spec.contains_key("completions") && !spec.contains_key("parallelism") {
         default(spec, "completions", 1);
@@ -269,7 +269,7 @@ pub(super) fn default_spec(spec: &mut serde_json::Map<String, Value>) {
         .and_then(Value::as_object_mut);
     for rule in each(policy, "rules") {
         for pattern in each(Some(map_mut(rule)), "onPodConditions") {
-            // Go writes the empty one.
+            // Go clients serialize an unset status as the empty string.
             if text(pattern, "status").is_empty() {
                 map_mut(pattern).insert("status".to_owned(), "True".into());
             }
@@ -282,7 +282,7 @@ pub(super) fn is_indexed(spec: &Value) -> bool {
     text(spec, "completionMode") == "Indexed"
 }
 
-/// Who leaves the selector to the server must not have given its labels other values.
+/// Validates that the generated labels and selector have not been overridden, unless `manualSelector` is set.
 fn check_generated_labels(object: &Value, errors: &mut Errors) {
     if object["spec"]["manualSelector"] == true {
         return;
@@ -316,7 +316,7 @@ fn check_generated_labels(object: &Value, errors: &mut Errors) {
     }
 }
 
-/// What holds for a Job's specification and for that in a CronJob alike.
+/// Validates a Job spec, either of a Job or in a CronJob's template.
 pub(super) fn check_spec(spec: &Value, path: &str, errors: &mut Errors) {
     let numbers = [
         "parallelism",
@@ -551,7 +551,8 @@ fn check_success_policy(spec: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// Where its pods may go can be changed as long as a Job has never begun: that much is taken from the old template.
+/// Copies the scheduling directives from the old template, so that the immutability check ignores them. They are
+/// mutable while a suspended Job has never started.
 fn copy_scheduling_directives(template: &mut Value, old: &Value) {
     let take = |new: &mut Value, old: &Value, fields: &[&str]| {
         let new = map_mut(new);
@@ -576,7 +577,7 @@ fn child_value<'a>(object: &'a mut Value, field: &str) -> &'a mut Value {
     map_mut(object).entry(field).or_insert_with(|| json!({}))
 }
 
-/// A Job's state in a word, as `kubectl get` shows it.
+/// Returns the Job's status as `kubectl get` shows it.
 fn state(object: &Value) -> &'static str {
     let status = &object["status"];
     let is_true = |condition| conditions::has(status, condition);

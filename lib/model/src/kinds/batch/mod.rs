@@ -1,4 +1,4 @@
-//! Kinds of the group batch.
+//! Kinds of the group `batch`.
 
 mod conditions;
 pub(super) mod cronjob;

@@ -1,4 +1,5 @@
-//! What the parts of a Job's status say of each other. Whoever manages a Job is held to it, as others read its end from it.
+//! Validates the consistency of a Job's status. This also binds external controllers (`managedBy`), because clients
+//! rely on the status to detect completion.
 
 use serde_json::Value;
 
@@ -10,7 +11,7 @@ use crate::status::FieldError;
 use crate::table::cells::number;
 use crate::validate::{items, not_negative, text};
 
-/// Each end, the condition that comes before it, and what a Job is called then.
+/// Each terminal condition, the interim condition that must precede it, and the adjective used in messages.
 const TERMINAL_CONDITIONS: [(&str, &str, &str); 2] = [
     ("Complete", "SuccessCriteriaMet", "complete"),
     ("Failed", "FailureTarget", "failed"),
@@ -35,7 +36,7 @@ pub(super) fn check(new: &Value, old: &Value, errors: &mut Errors) {
             errors.push(FieldError::invalid(path, "", "must not be empty"));
         }
     }
-    // Completions may have become fewer since the indexes were written.
+    // Skip unchanged indexes: `completions` may have been lowered since they were written.
     for field in ["completedIndexes", "failedIndexes"] {
         let given = text(status, field);
         if given.is_empty() || status[field] == old["status"][field] {
@@ -86,7 +87,7 @@ fn check_conditions(status: &Value, old: &Value, errors: &mut Errors) {
     }
 }
 
-/// A Job that has ended has its times, and no pods.
+/// Validates that a finished Job has its start and completion times and no active or terminating pods.
 fn check_finished(job: &Value, errors: &mut Errors) {
     let status = &job["status"];
     let is_complete = has(status, "Complete");
@@ -100,7 +101,7 @@ fn check_finished(job: &Value, errors: &mut Errors) {
     if !is_complete && !has(status, "Failed") {
         return;
     }
-    // One that is suspended and has nothing to do ends without having begun.
+    // A suspended Job with nothing to do can finish without having started.
     if status["startTime"].is_null() && job["spec"]["suspend"] != true {
         let detail = "startTime is required for finished job";
         errors.push(FieldError::required("status.startTime", detail));

@@ -1,4 +1,4 @@
-//! CertificateSigningRequest: somebody's wish to have his key certified, what others have decided on it, and the certificate.
+//! CertificateSigningRequest: a request for a certificate, its approval status, and the issued certificate.
 
 use std::collections::BTreeSet;
 
@@ -31,22 +31,22 @@ pub static ROW: Row = Row {
     )
 };
 
-/// The field that names the signer.
+/// The field path of the signer name.
 const SIGNER: &str = "spec.signerName";
-/// Ten minutes, as Kubernetes asks.
+/// The minimum `expirationSeconds`: ten minutes, as in Kubernetes.
 const MIN_EXPIRATION_SECONDS: i64 = 600;
-/// Longest name of a signer: a domain, a slash, a namespace's name, a dot, an object's name.
+/// Maximum length of a signer name, which has the form `<domain>/<namespace>.<name>`.
 const MAX_SIGNER_BYTES: usize = name::SUBDOMAIN_MAX_BYTES * 2 + name::LABEL_MAX_BYTES + 2;
 
 struct CertificateSigningRequest;
 
 impl Rules for CertificateSigningRequest {
-    /// What is asked for stays as it was.
+    /// The spec is immutable. Changes to it are discarded.
     fn prepare_update(&self, new: &mut Value, old: &Value) {
         new["spec"] = old["spec"].clone();
     }
 
-    /// Who signs has no say in whether it was allowed.
+    /// A status update cannot modify an existing `Approved` or `Denied` condition.
     fn prepare_status(&self, new: &mut Value, old: &Value) {
         let decided = |condition: &Value| APPROVAL_CONDITIONS.contains(&text(condition, "type"));
         let Some(new) = new["status"]["conditions"].as_array_mut() else {
@@ -147,7 +147,7 @@ impl Rules for CertificateSigningRequest {
     }
 }
 
-/// What became of it, as people read it.
+/// Returns the request's status as `kubectl get` shows it.
 fn state(request: &Value) -> String {
     let mut state = match (
         has_condition(request, "Denied"),
@@ -167,7 +167,7 @@ fn state(request: &Value) -> String {
     state
 }
 
-/// Complains about the first part between dots that has faults.
+/// Validates the dot-separated segments of `text` and reports the errors of the first invalid one.
 fn check_segments(text: &str, problems: fn(&str) -> Vec<String>, errors: &mut Errors) {
     let mut found = text.split('.').map(|part| (part, problems(part)));
     let Some((part, problems)) = found.find(|(_, problems)| !problems.is_empty()) else {
@@ -179,7 +179,7 @@ fn check_segments(text: &str, problems: fn(&str) -> Vec<String>, errors: &mut Er
     }
 }
 
-/// A signer is named by a domain and a path.
+/// Validates a signer name, which consists of a domain and a path.
 fn check_signer_name(signer: &str, errors: &mut Errors) {
     if signer == LEGACY_SIGNER {
         errors.push(FieldError::invalid(

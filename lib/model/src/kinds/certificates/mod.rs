@@ -1,3 +1,3 @@
-//! Kinds of the group certificates.k8s.io.
+//! Kinds of the group `certificates.k8s.io`.
 
 pub(super) mod certificatesigningrequest;

@@ -1,4 +1,4 @@
-//! Lease: who does something now, and until when. Leases are how programs exclude each other.
+//! Lease: a lock with a holder and an expiry time, used for leader election and heartbeats.
 
 use serde_json::Value;
 

@@ -1,3 +1,3 @@
-//! Kinds of coordination.k8s.io.
+//! Kinds of the group `coordination.k8s.io`.
 
 pub(super) mod lease;

@@ -1,4 +1,4 @@
-//! Binding: gives a pod its node. The same is done at the pod's own part `binding`, and is never stored.
+//! Binding: assigns a pod to a node, like the pod's `binding` subresource. It is never stored.
 
 use crate::kinds::row::{CREATE, Row, core};
 use crate::kinds::rules::Plain;

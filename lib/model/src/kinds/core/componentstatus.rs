@@ -1,4 +1,4 @@
-//! ComponentStatus: whether the parts of the control plane work. Made whenever it is read.
+//! ComponentStatus: the health of the control plane components, computed on each read.
 
 use serde_json::Value;
 

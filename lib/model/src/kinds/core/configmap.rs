@@ -1,4 +1,4 @@
-//! ConfigMap: text and bytes for programs to read.
+//! ConfigMap: text and binary configuration data for pods and other clients.
 
 use serde_json::Value;
 

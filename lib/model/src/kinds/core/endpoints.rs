@@ -1,4 +1,4 @@
-//! Endpoints: where a service's traffic goes, in the form from before EndpointSlices.
+//! Endpoints: the backend addresses of a Service, in the legacy format that predates EndpointSlices.
 
 use serde_json::Value;
 

@@ -1,5 +1,5 @@
-//! Event: something that happened to an object. Events are stored once, as core/v1 has them; events.k8s.io/v1 is
-//! another view of the same objects.
+//! Event: a report of something that happened to an object. Events are stored in the core/v1 format; `events.k8s.io/v1`
+//! is another view of the same objects.
 
 use serde_json::Value;
 
@@ -76,13 +76,14 @@ impl Rules for Event {
     }
 }
 
-/// An event lies in the namespace of what it is about; those about cluster-scoped objects lie in `default`.
+/// Validates that an event is in the namespace of its involved object. Events about cluster-scoped objects must be in
+/// `default` or `kube-system`.
 fn check_namespace(object: &Value, errors: &mut Errors) {
     let namespace = text(&object["involvedObject"], "namespace");
     let own = meta::namespace(object);
     let is_allowed = match namespace {
         "" => own == "default" || own == "kube-system",
-        // One of the newer sort may be kept anywhere.
+        // A new-style event, which has `eventTime`, may be in any namespace.
         namespace => namespace == own || !object["eventTime"].is_null(),
     };
     if !is_allowed {
@@ -94,7 +95,7 @@ fn check_namespace(object: &Value, errors: &mut Errors) {
     }
 }
 
-/// What happened at one moment says who tells of it, and what he did.
+/// Validates the fields that an event with `eventTime` requires: reporting controller, instance, action and reason.
 fn check_new_style_fields(object: &Value, errors: &mut Errors) {
     let controller = text(object, "reportingComponent");
     if controller.is_empty() {
@@ -145,7 +146,7 @@ pub(in crate::kinds) fn columns() -> Vec<Column<'static>> {
     ]
 }
 
-/// Reads an event by its core/v1 name of a field or, in its other view, by the new one.
+/// Returns an event field by its core/v1 name or, failing that, by its `events.k8s.io` name.
 fn either<'a>(object: &'a Value, core: &str, events: &str) -> &'a Value {
     match &object[core] {
         Value::Null => &object[events],
@@ -197,7 +198,7 @@ pub(in crate::kinds) fn cells(object: &Value, now: jiff::Timestamp) -> Vec<Value
     ]
 }
 
-/// The value of a selectable field, in whichever of the two forms the event is.
+/// Returns the value of a selectable field of an event in either API group.
 pub(in crate::kinds) fn field(object: &Value, field: &str) -> Option<String> {
     let text = |path: &[&str]| {
         let value = path.iter().fold(object, |value, part| &value[*part]);

@@ -1,4 +1,5 @@
-//! LimitRange: what a namespace's containers, pods and claims may ask for, and what they get that ask for nothing.
+//! LimitRange: minimum, maximum and default resources for the containers, pods and PersistentVolumeClaims of a
+//! namespace.
 
 use std::collections::BTreeSet;
 
@@ -22,7 +23,7 @@ pub static ROW: Row = Row {
     )
 };
 
-/// What an item says of each resource.
+/// The fields of a limit item, each of which maps resource names to quantities.
 const LIMIT_FIELDS: [&str; 5] = [
     "max",
     "min",
@@ -34,7 +35,7 @@ const LIMIT_FIELDS: [&str; 5] = [
 struct LimitRange;
 
 impl Rules for LimitRange {
-    /// A container that says nothing has to pass the limits itself.
+    /// Derives missing container defaults from the bounds, so that a container without resources satisfies the range.
     fn default(&self, object: &mut Value) {
         for item in each(Some(child(object, "spec")), "limits") {
             if text(item, "type") == "Container" {
@@ -70,7 +71,7 @@ impl Rules for LimitRange {
     }
 }
 
-/// Where `field` says nothing of a resource, it says what `source` does.
+/// Copies the resources that `field` lacks from `source`.
 fn fill(item: &mut Value, field: &str, source: &str) {
     let Some(source) = item[source].as_object().cloned() else {
         return;
@@ -129,7 +130,7 @@ fn check_item(item: &Value, type_: &str, path: &str, errors: &mut Errors) {
     }
 }
 
-/// What is said of one resource has to go together.
+/// Validates that the bounds, defaults and ratio of one resource are consistent.
 fn check_resource(item: &Value, resource: &str, path: &str, errors: &mut Errors) {
     let of = |side: &str| Quantity::parse(item[side][resource].as_str()?).ok();
     let mut reject = |side: &str, value: Quantity, detail: String| {
@@ -137,7 +138,7 @@ fn check_resource(item: &Value, resource: &str, path: &str, errors: &mut Errors)
         errors.push(FieldError::invalid(path, value.to_string(), detail));
     };
     let [max, min, default, request, ratio] = LIMIT_FIELDS.map(of);
-    // The smaller one, the larger one, what they are called, and which field is named as wrong.
+    // Each row: the lower value, the upper value, their names in the message, and the field and value to report.
     for (low, high, names, side, reported) in [
         (min, max, ("min", "max"), "min", min),
         (
@@ -183,7 +184,7 @@ fn check_resource(item: &Value, resource: &str, path: &str, errors: &mut Errors)
             reason = "the message shows only six decimals"
         )]
         let widest = max.nanos() as f64 / min.nanos() as f64;
-        // Both sides times the minimum, so that nothing is rounded.
+        // Compare with both sides multiplied by the minimum, to avoid rounding.
         let is_wider = ratio.milli().saturating_mul(min.nanos()) > max.nanos().saturating_mul(1000);
         if is_wider || min.is_negative() {
             let detail = format!("ratio {ratio} is greater than max/min = {widest:.6}");

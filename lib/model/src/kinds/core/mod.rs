@@ -1,4 +1,4 @@
-//! Kinds of the core group.
+//! Kinds of the core API group.
 
 pub(super) mod binding;
 pub(super) mod componentstatus;

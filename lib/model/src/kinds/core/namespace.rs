@@ -1,4 +1,4 @@
-//! Namespace: a room for names.
+//! Namespace: a scope for object names.
 
 use serde_json::{Value, json};
 
@@ -38,7 +38,7 @@ impl Rules for Namespace {
         }
     }
 
-    /// A namespace names itself in a label and keeps the finalizer of the namespace controller.
+    /// Adds the `kubernetes.io/metadata.name` label and the namespace controller's finalizer.
     fn prepare_create(&self, object: &mut Value) {
         self.default(object);
         let finalizers = child(object, "spec")
@@ -56,7 +56,7 @@ impl Rules for Namespace {
     }
 
     fn prepare_update(&self, new: &mut Value, old: &Value) {
-        // Only `finalize` takes finalizers of the specification away.
+        // Only the `finalize` subresource can remove `spec.finalizers`.
         crate::strategy::keep(new, old, "spec");
         let name = meta::name(old).to_owned();
         meta::set_label(new, NAME_LABEL, &name);

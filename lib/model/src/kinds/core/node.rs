@@ -25,7 +25,8 @@ pub static ROW: Row = Row {
 
 struct Node;
 
-/// Whether a node may give itself a label of this key: those that pods rely on to keep away from it are not its own to set.
+/// Returns true if a node may set a label with this key on itself. As with the NodeRestriction admission plugin, labels
+/// that workloads rely on for isolation are excluded.
 pub fn may_label_itself(key: &str) -> bool {
     const ALLOWED: [&str; 10] = [
         "beta.kubernetes.io/arch",
@@ -68,7 +69,7 @@ impl Rules for Node {
         }
     }
 
-    /// Who knows only `podCIDR` changes that alone, so it counts more than the list.
+    /// Older clients only set `podCIDR`, so it takes precedence over `podCIDRs`.
     fn prepare_create(&self, object: &mut Value) {
         let (cidr, first) = (
             text(&object["spec"], "podCIDR"),
@@ -86,7 +87,7 @@ impl Rules for Node {
         }
     }
 
-    /// Node agents register with their status.
+    /// Keeps the submitted status, because node agents register with it.
     fn initial_status(&self, object: &Value) -> Option<Value> {
         Some(object.get("status").cloned().unwrap_or_else(|| json!({})))
     }
@@ -107,7 +108,7 @@ impl Rules for Node {
         }
     }
 
-    /// What a node once got, it keeps.
+    /// `podCIDRs` and `providerID` are immutable once set.
     fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
         let (before, now) = (
             items(&old["spec"]["podCIDRs"]),
@@ -204,7 +205,8 @@ impl Rules for Node {
     }
 }
 
-/// A cluster may get its second family of addresses after its nodes.
+/// Returns true if the update only appends a CIDR of the other IP family, as happens when a cluster is converted to
+/// dual-stack.
 fn adds_secondary_cidr(before: &[Value], now: &[Value]) -> bool {
     let is_ipv6 = |cidr: &Value| cidr.as_str().is_some_and(|cidr| cidr.contains(':'));
     match (before, now) {

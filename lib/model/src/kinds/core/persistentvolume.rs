@@ -1,4 +1,4 @@
-//! PersistentVolume: storage that outlives pods, wherever it is.
+//! PersistentVolume: cluster storage whose lifetime is independent of pods.
 
 use serde_json::{Value, json};
 
@@ -27,7 +27,7 @@ pub static ROW: Row = Row {
     )
 };
 
-/// What a specification has beside the source, which is called by its kind.
+/// The spec fields other than the volume source, which is keyed by its type.
 const NON_SOURCE_FIELDS: [&str; 9] = [
     "accessModes",
     "capacity",
@@ -42,7 +42,7 @@ const NON_SOURCE_FIELDS: [&str; 9] = [
 
 struct PersistentVolume;
 
-/// The kinds of the sources that a specification names, with them; there should be one.
+/// Returns the volume sources in a spec, with their types. A valid spec has exactly one.
 fn sources(spec: &Value) -> Vec<(&str, &Value)> {
     spec.as_object()
         .into_iter()

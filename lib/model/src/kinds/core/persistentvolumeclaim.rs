@@ -1,4 +1,4 @@
-//! PersistentVolumeClaim: what a pod asks of storage.
+//! PersistentVolumeClaim: a request for persistent storage.
 
 use serde_json::{Map, Value, json};
 
@@ -13,7 +13,7 @@ use crate::table::cells::{list, or, string};
 use crate::validate::claim;
 use crate::validate::{FieldFormat, FieldFormats};
 
-/// How classes were named before claims had a field for it.
+/// The legacy annotation that predates `spec.storageClassName`.
 const CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
 
 pub static ROW: Row = Row {
@@ -43,7 +43,7 @@ impl Rules for PersistentVolumeClaim {
         sync_data_sources(child(object, "spec"), false);
     }
 
-    /// Clients that know one of the names alone leave out the other.
+    /// Restores `dataSource` or `dataSourceRef` if a client that knows only one of them omits the other.
     fn prepare_update(&self, new: &mut Value, old: &Value) {
         let had_one = ["dataSource", "dataSourceRef"]
             .iter()
@@ -149,8 +149,8 @@ impl Rules for PersistentVolumeClaim {
     }
 }
 
-/// The older and the newer name of the same source are both shown. The older one takes claims and snapshots; anything else
-/// in it is left out, as ever in Kubernetes, but where a claim `had_one` already.
+/// Keeps `dataSource` and `dataSourceRef` in sync. As in Kubernetes, a `dataSource` other than a claim or a
+/// VolumeSnapshot is dropped, unless the stored claim already had a source (`had_one`).
 fn sync_data_sources(spec: &mut Map<String, Value>, had_one: bool) {
     let is_empty = |field: &str| spec.get(field).is_none_or(Value::is_null);
     let is_known = |source: &Value| {
@@ -175,13 +175,13 @@ fn sync_data_sources(spec: &mut Map<String, Value>, had_one: bool) {
     }
 }
 
-/// The class that a claim or a volume names, in whichever way.
+/// Returns the StorageClass of a claim or volume, from the legacy annotation or the spec.
 fn class(object: &Value) -> &str {
     let named = string(&object["spec"], "storageClassName");
     meta::annotation(object, CLASS_ANNOTATION).unwrap_or(named)
 }
 
-/// What the status says, but for objects that are on their way out.
+/// Returns the phase in the status, or `Terminating` for an object that is being deleted.
 pub(super) fn phase(object: &Value) -> &str {
     match meta::deletion_timestamp(object) {
         Some(_) => "Terminating",
@@ -189,7 +189,7 @@ pub(super) fn phase(object: &Value) -> &str {
     }
 }
 
-/// In a word, as `RWO,ROX`.
+/// Returns the access modes in abbreviated form, such as `RWO,ROX`.
 pub(super) fn access_modes(of: &Value) -> String {
     let short = [
         ("ReadWriteOnce", "RWO"),
@@ -207,8 +207,8 @@ fn size(amounts: &Value) -> Option<Quantity> {
     Quantity::parse(amounts["storage"].as_str()?).ok()
 }
 
-/// What of a specification has to stay, given what is stored: the volume and the class are set once, the size and the
-/// attributes of a bound claim may change.
+/// Returns the part of the spec that is immutable, given the stored claim. The volume name and the class can be set
+/// once, and the size and attributes class of a bound claim can change.
 fn immutable_spec(object: &Value, old: &Value) -> Value {
     let mut spec = object["spec"].clone();
     let before = &old["spec"];
@@ -228,7 +228,7 @@ fn immutable_spec(object: &Value, old: &Value) -> Value {
     if before["storageClassName"].is_null() && may_have(&spec["storageClassName"]) {
         spec["storageClassName"] = Value::Null;
     }
-    // Missing and null are the same.
+    // Treat null as missing.
     if let Some(spec) = spec.as_object_mut() {
         spec.retain(|_, value| !value.is_null());
     }
@@ -308,7 +308,7 @@ mod tests {
             foreign
         );
         assert!(created(json!({"dataSource": foreign}))["spec"]["dataSourceRef"].is_null());
-        // A client that knows one name alone writes the claim back.
+        // A client that knows only `dataSource` writes the claim back.
         let old = created(json!({"dataSourceRef": foreign}));
         let mut new = claim(&json!({"dataSource": foreign}), "Pending");
         PersistentVolumeClaim.prepare_update(&mut new, &old);

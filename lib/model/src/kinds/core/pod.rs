@@ -60,7 +60,8 @@ impl Rules for Pod {
         Some(json!({"phase": "Pending", "qosClass": quality_of_service(object)}))
     }
 
-    /// The class was decided when the pod was made. Who knows only `podIP` changes that alone, so it counts more than the list.
+    /// Keeps the QoS class that was assigned at creation. Older clients only set `podIP`, so it takes precedence over
+    /// `podIPs`.
     fn prepare_status(&self, new: &mut Value, old: &Value) {
         let (address, first) = (text(&new["status"], "podIP"), &new["status"]["podIPs"][0]);
         if !address.is_empty() && !first.is_null() && first["ip"] != address {

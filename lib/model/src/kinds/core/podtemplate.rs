@@ -1,4 +1,4 @@
-//! PodTemplate: a template that is kept for others to copy.
+//! PodTemplate: a standalone template for pods.
 
 use serde_json::Value;
 

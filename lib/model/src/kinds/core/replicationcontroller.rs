@@ -1,4 +1,4 @@
-//! ReplicationController: the ReplicaSet from before there were ReplicaSets, with plain labels as its selector.
+//! ReplicationController: the predecessor of ReplicaSet, with an equality-based selector.
 
 use serde_json::{Value, json};
 
@@ -28,7 +28,7 @@ pub static ROW: Row = Row {
 struct ReplicationController;
 
 impl Rules for ReplicationController {
-    /// Labels and selector are those of the template where a manifest leaves them out.
+    /// Labels and selector default to the template's labels.
     fn default(&self, object: &mut Value) {
         let spec = child(object, "spec");
         default(spec, "replicas", 1);

@@ -1,4 +1,4 @@
-//! ResourceQuota: what a namespace's objects may ask for all together, and how many there may be.
+//! ResourceQuota: limits on the total resource usage and the object counts of a namespace.
 
 use std::collections::BTreeSet;
 
@@ -25,7 +25,8 @@ pub static ROW: Row = Row {
     )
 };
 
-/// What of the plain names a quota for certain pods can limit; for those that ask for nothing it is their number.
+/// The standard resources that a quota with pod scopes can limit. A `BestEffort` quota can limit only the first,
+/// `pods`.
 const POD_RESOURCES: [&str; 7] = [
     "pods",
     "cpu",

@@ -1,4 +1,4 @@
-//! Secret: as a ConfigMap, for what not everybody may read.
+//! Secret: confidential data such as passwords, tokens and keys.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -21,7 +21,7 @@ impl Rules for Secret {
     fn default(&self, object: &mut Value) {
         let map = map_mut(object);
         default_text(map, "type", "Opaque");
-        // The convenience field for writing becomes what is stored, and wins over it.
+        // Merge the write-only `stringData` into `data`, overwriting entries with the same key.
         if let Some(Value::Object(plain)) = map.remove("stringData")
             && !plain.is_empty()
         {
@@ -81,7 +81,7 @@ impl Rules for Secret {
     }
 }
 
-/// Each well-known type has entries of its own.
+/// Validates the entries that each well-known Secret type requires.
 fn check_type(object: &Value, data: &Value, errors: &mut Errors) {
     let required = |key: &str, errors: &mut Errors| {
         if data[key].is_null() {
@@ -124,7 +124,7 @@ fn check_docker_config(data: &Value, key: &str, errors: &mut Errors) {
             path,
             "<secret contents redacted>",
             match error.is_data() {
-                // The library's words would show the content.
+                // serde's message would include the secret content.
                 true => "must be a JSON object".to_owned(),
                 false => error.to_string(),
             },

@@ -1,4 +1,4 @@
-//! Service: a name and an address for pods that serve the same.
+//! Service: a stable name and virtual IP address for a set of pods.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! ServiceAccount: who a program in a pod is to the API.
+//! ServiceAccount: the identity with which a pod's processes authenticate to the API.
 
 use serde_json::Value;
 

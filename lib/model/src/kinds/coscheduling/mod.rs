@@ -1,4 +1,5 @@
-//! The kind of the group scheduling.x-k8s.io: to clients it looks like the custom resource that comes with scheduler plugins.
+//! The group `scheduling.x-k8s.io`. Its PodGroup is built in, but looks to clients like the custom resource of the
+//! scheduler-plugins project.
 
 pub(super) mod podgroup;
 

@@ -1,4 +1,4 @@
-//! PodGroup as scheduler plugins have it: pods name their group in a label.
+//! PodGroup of the scheduler-plugins coscheduling plugin. Pods join a group through a label.
 
 use serde_json::Value;
 
@@ -25,7 +25,7 @@ pub static ROW: Row = Row {
     )
 };
 
-/// By which a pod names its group.
+/// The pod label whose value is the name of the pod's PodGroup.
 pub const LABEL: &str = "scheduling.x-k8s.io/pod-group";
 
 struct PodGroup;

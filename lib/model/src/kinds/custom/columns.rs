@@ -1,4 +1,4 @@
-//! The columns that a definition adds to tables.
+//! A CRD's `additionalPrinterColumns`.
 
 use serde_json::Value;
 
@@ -19,7 +19,8 @@ pub(super) struct PrinterColumn {
 }
 
 impl PrinterColumn {
-    /// Those of a version, up to one whose path is none; the age where it has none.
+    /// Parses the columns of a version, stopping at the first invalid JSONPath. Without any columns, returns an Age
+    /// column.
     pub fn read(columns: &Value) -> Vec<PrinterColumn> {
         let given = items(columns);
         if given.is_empty() {
@@ -65,7 +66,7 @@ impl PrinterColumn {
         }
     }
 
-    /// What an object has at the path, where it is of the column's type.
+    /// Returns the object's value at the column's path, or null if it does not fit the column's type.
     pub fn cell(&self, object: &Value, now: jiff::Timestamp) -> Value {
         let Some(found) = self.path.find(object) else {
             return Value::Null;
@@ -75,7 +76,7 @@ impl PrinterColumn {
             ("string", Value::Null) => "<no value>".into(),
             ("string", _) => found.to_string().into(),
             ("integer", Value::Number(number)) if number.is_f64() => {
-                // Without its fraction.
+                // Truncate the fraction.
                 Value::from(number.as_f64().unwrap_or(0.0) as i64)
             }
             ("integer" | "number", Value::Number(_)) | ("boolean", Value::Bool(_)) => found.clone(),

@@ -1,16 +1,17 @@
-//! The paths by which columns find their cells: JSONPath, as kubectl has it.
+//! The JSONPath subset that printer columns use, in kubectl's dialect.
 
 use std::cell::Cell;
 
 use serde_json::Value;
 
-/// Values that one path may find on its way: `..` finds some again and again.
+/// Maximum number of intermediate results of a path. Repeated `..` steps match the same values many times.
 const MAX_RESULTS: usize = 10_000;
 
-/// Longest path. It bounds the nesting of filters, and so the recursion of parsing and evaluation.
+/// Maximum length of a path. It bounds the nesting of filters, and thus the recursion in parsing and evaluation.
 const MAX_BYTES: usize = 2048;
 
-/// Most values that one evaluation may visit. Nested filters with `..` would otherwise take exponential time.
+/// Maximum number of values that one evaluation may visit. Nested filters with `..` would otherwise take exponential
+/// time.
 const MAX_VISITS: usize = 200_000;
 
 /// Counts the values that an evaluation visits.
@@ -31,19 +32,19 @@ pub(super) struct Path(Vec<Step>);
 #[derive(Debug)]
 enum Step {
     Field(String),
-    /// Every field or item.
+    /// The wildcard `*`: every field or item.
     All,
-    /// The value and everything in it.
+    /// Recursive descent (`..`): the value and its descendants.
     Descendants,
-    /// One item, or those from one to another; numbers below zero count from the end.
+    /// An index or a slice. Negative numbers count from the end.
     Items {
         from: Option<i64>,
         to: Option<i64>,
         by: usize,
-        /// Says that it has to be there.
+        /// True for a single index, which must exist.
         one: bool,
     },
-    /// The items of a list that are so: `[?(@.type=="Ready")]`.
+    /// A filter on list items, such as `[?(@.type=="Ready")]`.
     Filter(Operand, Option<(Operator, Operand)>),
 }
 
@@ -77,7 +78,7 @@ impl Path {
                 || format!("{path:?} is not a valid JSONPath: failed to parse {rest:?}");
             if let Some(after) = rest.strip_prefix("..") {
                 steps.push(Step::Descendants);
-                // What follows is a field without a dot of its own.
+                // A field name follows `..` without another dot.
                 let (field, after) = field(after);
                 if !field.is_empty() {
                     steps.push(named(field));
@@ -103,7 +104,7 @@ impl Path {
                     .strip_prefix('\'')
                     .and_then(|it| it.strip_suffix('\''));
                 match quoted {
-                    // As if it were written with dots.
+                    // Treat `['name']` as `.name`.
                     Some(name) => steps.extend(Path::parse(&format!(".{name}"))?.0),
                     None => steps.push(items(inner).ok_or_else(parse_error)?),
                 }
@@ -113,7 +114,7 @@ impl Path {
         Ok(Path(steps))
     }
 
-    /// The first value at the path; none where a step cannot be taken.
+    /// Returns the first value that the path matches, or `None` if there is none or a step fails.
     pub fn find<'a>(&self, object: &'a Value) -> Option<&'a Value> {
         self.all(object, &Visits::default())?.first().copied()
     }
@@ -136,7 +137,7 @@ impl Path {
     }
 }
 
-/// The name at the beginning, where a backslash takes a character's meaning, and what follows it.
+/// Splits a leading field name, with backslash escapes, from the rest of the text.
 fn field(text: &str) -> (String, &str) {
     let mut name = String::new();
     let mut chars = text.char_indices();
@@ -158,7 +159,7 @@ fn named(field: String) -> Step {
     }
 }
 
-/// Where the condition ends that this text begins with.
+/// Returns the position of the `)]` that closes the filter at the start of the text.
 fn closing(text: &str) -> Option<usize> {
     let mut quote = None;
     for (at, character) in text.char_indices() {
@@ -172,7 +173,7 @@ fn closing(text: &str) -> Option<usize> {
     None
 }
 
-/// `1`, `-1`, `1:3`, `:2`, `*`.
+/// Parses an index, a slice or a wildcard: `1`, `-1`, `1:3`, `:2`, `*`.
 fn items(text: &str) -> Option<Step> {
     if text == "*" {
         return Some(Step::All);
@@ -243,7 +244,7 @@ fn operand(text: &str) -> Option<Operand> {
 }
 
 impl Step {
-    /// Adds what the step finds in a value. `None`: it cannot be taken there.
+    /// Appends the values that the step selects from `value`. Returns `None` if the step cannot be applied.
     fn apply<'a>(
         &self,
         value: &'a Value,
@@ -325,12 +326,12 @@ fn filter_matches<'a>(
     match (left.as_slice(), right.as_slice()) {
         ([], _) | (_, []) => Some(false),
         ([left], [right]) => compare(left, *operator, right),
-        // Only one can be compared with one.
+        // Only single values can be compared.
         _ => None,
     }
 }
 
-/// `None` where the two cannot be compared.
+/// Applies a comparison operator. Returns `None` if the types are not comparable.
 fn compare(left: &Value, operator: Operator, right: &Value) -> Option<bool> {
     let order = match (left, right) {
         (Value::String(left), Value::String(right)) => left.cmp(right),

@@ -1,4 +1,4 @@
-//! What a definition says, read as far as kinds are concerned.
+//! Parses a CRD into the kinds that it defines.
 
 use std::sync::{Arc, OnceLock};
 
@@ -14,8 +14,8 @@ use crate::meta;
 use crate::validate::{items, name, text};
 
 impl ParsedCrd {
-    /// Reads a definition that was judged when it was written. One that is not established has no kinds, and neither has
-    /// one whose names cannot be served.
+    /// Parses a CRD that was validated when it was written. A CRD that is not established defines no kinds. Invalid
+    /// names are an error.
     pub fn read(object: &Value) -> Result<ParsedCrd, InvalidCrd> {
         let definition = meta::name(object);
         let kinds = match is_established(object) {
@@ -33,22 +33,22 @@ impl ParsedCrd {
     }
 }
 
-/// Whether a condition holds.
+/// Returns true if the CRD has the condition with the status `True`.
 fn has_condition(object: &Value, condition: &str) -> bool {
     items(&object["status"]["conditions"])
         .iter()
         .any(|it| it["type"] == condition && it["status"] == "True")
 }
 
-/// A definition without a status is one on its own, which nobody has to accept.
+/// Returns true if the CRD is established. A standalone CRD without a status needs no acceptance.
 fn is_established(object: &Value) -> bool {
     object.get("status").is_none() || has_condition(object, "Established")
 }
 
-/// A kind for each version that is served, or the field that is at fault, and why.
+/// Returns a kind for each served version, or the invalid field and the reason.
 fn kinds(definition: &str, object: &Value) -> Result<Vec<Kind>, (&'static str, String)> {
     let spec = &object["spec"];
-    // The names that it got, which are not always those that it wants.
+    // Use the accepted names, which can differ from the requested ones.
     let names = match object.get("status") {
         Some(status) => &status["acceptedNames"],
         None => &spec["names"],
@@ -107,7 +107,7 @@ fn kinds(definition: &str, object: &Value) -> Result<Vec<Kind>, (&'static str, S
         stored,
         webhook: (text(conversion, "strategy") == "Webhook").then(|| conversion["webhook"].clone()),
         terminating: has_condition(object, "Terminating"),
-        // Nothing was ever stored in another form than today's.
+        // The CRD has one version and has never been changed, so all objects were stored with the current schema.
         single_revision: versions.len() == 1 && meta::generation(object) <= 1,
         group,
         kind,
@@ -161,7 +161,7 @@ impl Version {
     }
 }
 
-/// What clients of an old version are told: which one to take instead.
+/// Returns the default warning for a deprecated version, which names a replacement if there is one.
 fn deprecation(number: &str, all: &[&Value], group: &str, kind: &str) -> String {
     let old = format!("{group}/{number} {kind} is deprecated");
     let newer = all.iter().find(|it| {

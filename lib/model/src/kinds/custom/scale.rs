@@ -1,4 +1,4 @@
-//! Where a custom resource keeps what a Scale shows.
+//! The `scale` subresource of a custom resource: the paths of its replica counts and label selector.
 
 use serde_json::Value;
 
@@ -8,7 +8,7 @@ use crate::validate::text;
 
 #[derive(Debug)]
 pub(super) struct Scale {
-    /// With dots between fields, without one before the first.
+    /// The path of the desired replica count, dot-separated and without a leading dot.
     pub spec_replicas: String,
     pub status_replicas: String,
     pub selector: Option<String>,
@@ -25,12 +25,12 @@ impl Scale {
         })
     }
 
-    /// Faults of the number that is wanted.
+    /// Validates the desired replica count.
     pub fn check_spec(&self, object: &Value, errors: &mut Errors) {
         check_replicas(object, &self.spec_replicas, errors);
     }
 
-    /// Faults of what the status says.
+    /// Validates the replica count and the label selector in the status.
     pub fn check_status(&self, object: &Value, errors: &mut Errors) {
         check_replicas(object, &self.status_replicas, errors);
         if let Some(path) = &self.selector
@@ -43,7 +43,7 @@ impl Scale {
     }
 }
 
-/// What is at a path of fields.
+/// Returns the value at a dot-separated path.
 pub(super) fn at<'a>(object: &'a Value, path: &str) -> Option<&'a Value> {
     path.split('.')
         .try_fold(object, |value, field| value.get(field))
@@ -65,7 +65,7 @@ fn check_replicas(object: &Value, path: &str, errors: &mut Errors) {
     errors.push(FieldError::invalid(format!(".{path}"), given, detail));
 }
 
-/// That a value is of another type, by the names that Go gives to types.
+/// Formats Kubernetes' type mismatch message, which uses Go type names.
 fn type_mismatch(path: &str, found: &Value, expected: &str) -> String {
     let (shown, kind) = match found {
         Value::Null => ("<nil>".to_owned(), "<nil>"),

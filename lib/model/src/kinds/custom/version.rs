@@ -1,8 +1,9 @@
-//! The order of versions that Kubernetes' names imply.
+//! Kubernetes' version priority order.
 
 use std::cmp::Reverse;
 
-/// Sorts `v10`, `v2`, `v1`, `v11beta2`, `v10beta3`, `v3alpha1`, `foo1`: stable ones first, newest first, other names last.
+/// Returns a sort key that yields `v10`, `v2`, `v1`, `v11beta2`, `v10beta3`, `v3alpha1`, `foo1`: GA before beta before
+/// alpha, newest first, and other names last.
 pub(crate) fn priority(version: &str) -> (Reverse<(u8, u32, u32)>, String) {
     let (rank, major, minor) = parse(version).unwrap_or_default();
     let name = if rank == 0 {

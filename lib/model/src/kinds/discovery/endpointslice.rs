@@ -1,4 +1,4 @@
-//! EndpointSlice: a part of the addresses that a service's traffic goes to.
+//! EndpointSlice: a subset of the backend addresses of a Service.
 
 use std::collections::BTreeSet;
 
@@ -24,7 +24,7 @@ pub static ROW: Row = grouped(
     &EndpointSlice,
 );
 
-/// As Kubernetes limits a slice.
+/// Size limits of a slice, as in Kubernetes.
 const MAX_ENDPOINTS: usize = 1000;
 const MAX_PORTS: usize = 20_000;
 const MAX_ADDRESSES: usize = 100;

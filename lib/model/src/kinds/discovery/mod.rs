@@ -1,3 +1,3 @@
-//! Kinds of discovery.k8s.io.
+//! Kinds of the group `discovery.k8s.io`.
 
 pub(super) mod endpointslice;

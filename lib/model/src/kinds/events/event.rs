@@ -1,4 +1,4 @@
-//! Event as events.k8s.io/v1 has it: the same objects as core/v1's, with other names for some fields.
+//! Event in `events.k8s.io/v1`: a view of the core/v1 objects in which some fields have other names.
 
 use serde_json::Value;
 
@@ -24,7 +24,7 @@ pub static ROW: Row = Row {
     )
 };
 
-/// Core name and events.k8s.io name of each field that differs.
+/// The core/v1 name and the `events.k8s.io` name of each renamed field.
 const RENAMED: [(&str, &str); 7] = [
     ("involvedObject", "regarding"),
     ("message", "note"),
@@ -35,7 +35,7 @@ const RENAMED: [(&str, &str); 7] = [
     ("reportingComponent", "reportingController"),
 ];
 
-/// Of an event that is there only its series goes on.
+/// The immutable fields. Only `series` can be updated in an existing event.
 const IMMUTABLE: [&str; 13] = [
     "involvedObject",
     "reason",
@@ -70,7 +70,7 @@ impl Rules for Event {
         rename(object, RENAMED.into_iter());
     }
 
-    /// This group has no fields of old.
+    /// Applies the stricter validation of this group, which does not allow the deprecated core/v1 fields on create.
     fn validate_in_version(&self, new: &Value, old: Option<&Value>, errors: &mut Errors) {
         if old.is_none_or(|old| old["series"] != new["series"]) {
             check_series(new, errors);
@@ -142,7 +142,7 @@ impl Rules for Event {
     }
 }
 
-/// Go's clients write structs and numbers that they leave out as empty ones.
+/// Returns the value unless it is empty. Go clients serialize unset structs and numbers as zero values.
 fn non_empty(value: &Value) -> Option<&Value> {
     let empty = match value {
         Value::Object(map) => map.is_empty(),

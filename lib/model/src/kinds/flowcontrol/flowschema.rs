@@ -1,4 +1,4 @@
-//! FlowSchema: which priority level requests belong to, and which of them are one flow.
+//! FlowSchema: assigns requests to a priority level and divides them into flows.
 
 use serde_json::Value;
 
@@ -28,7 +28,7 @@ pub static ROW: Row = Row {
     )
 };
 
-/// The condition that tells whether its level is missing.
+/// The condition that reports whether the referenced priority level is missing.
 pub const DANGLING: &str = "Dangling";
 const DEFAULT_PRECEDENCE: i64 = 1000;
 const MAX_PRECEDENCE: i64 = 10_000;
@@ -132,7 +132,7 @@ impl Rules for FlowSchema {
     }
 }
 
-/// One fault of a value after the other.
+/// Reports each message as an invalid-value error for `path`.
 fn report_invalid(messages: Vec<String>, path: &str, value: &str, errors: &mut Errors) {
     let messages = messages.into_iter();
     errors.extend(messages.map(|message| FieldError::invalid(path, value, message)));
@@ -285,7 +285,8 @@ fn check_verbs(rule: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// A list has something, and where that is `*`, nothing else. True where nothing is left to check.
+/// Validates that a list is not empty and that `*`, if present, is its only entry. Returns true if the entries need no
+/// further checks.
 fn check_wildcard_list(
     rule: &Value,
     path: &str,

@@ -1,4 +1,4 @@
-//! Kinds of the group flowcontrol.apiserver.k8s.io.
+//! Kinds of the group `flowcontrol.apiserver.k8s.io` (API Priority and Fairness).
 
 pub(super) mod flowschema;
 pub(super) mod prioritylevelconfiguration;
@@ -16,7 +16,7 @@ use crate::validate::{items, text};
 
 const GROUP: &str = "flowcontrol.apiserver.k8s.io";
 
-/// Of the two that have to stay as they are.
+/// Validates that the mandatory objects `exempt` and `catch-all` keep their fixed spec.
 fn check_mandatory(kind: &Kind, object: &Value, errors: &mut Errors) {
     let name = meta::name(object);
     if !flowcontrol::is_mandatory(name) {
@@ -24,7 +24,7 @@ fn check_mandatory(kind: &Kind, object: &Value, errors: &mut Errors) {
     }
     let fixed = flowcontrol::default_object(kind, name).unwrap_or_default();
     let (mut spec, fixed) = (object["spec"].clone(), &fixed["spec"]);
-    // How much the exempt level lends is the administrator's own.
+    // Administrators may change the shares and the lendable percentage of the exempt level.
     let is_exempt = fixed["exempt"].is_object();
     if is_exempt && spec["exempt"].is_object() {
         spec["exempt"] = fixed["exempt"].clone();

@@ -1,5 +1,5 @@
-//! PriorityLevelConfiguration: how many requests a server works on at once for those that belong together, and what becomes
-//! of the others.
+//! PriorityLevelConfiguration: a priority level's share of the server's concurrency, and whether excess requests are
+//! queued or rejected.
 
 use serde_json::Value;
 
@@ -30,10 +30,10 @@ pub static ROW: Row = Row {
 };
 
 const DEFAULT_SHARES: i64 = 30;
-/// Of queues, each with what it is by default.
+/// The queuing parameters and their defaults.
 const QUEUING: [(&str, i64); 3] = [("handSize", 8), ("queues", 64), ("queueLengthLimit", 50)];
 const MAX_QUEUES: i64 = 10_000_000;
-/// Bits of a flow's number that choose its queues: so many hands can be told apart.
+/// Maximum number of bits of a flow's hash that shuffle sharding may use to choose the flow's queues.
 const MAX_HAND_BITS: u32 = 60;
 
 struct PriorityLevelConfiguration;
@@ -221,7 +221,7 @@ fn check_queuing(queuing: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// Bits of a number that can be each of the hands.
+/// Returns the entropy in bits that is needed to deal `hand` out of `deck` queues.
 fn hand_bits(deck: i64, hand: i64) -> u32 {
     let cards = (0..hand.min(i64::from(u8::MAX))).map(|dealt| (deck - dealt) as f64);
     cards.map(f64::log2).sum::<f64>().ceil() as u32
@@ -250,7 +250,7 @@ mod tests {
         assert_eq!(invalid_fields("a", queue(json!({}))), [""; 0]);
         let hand = "spec.limited.limitResponse.queuing.handSize";
         assert_eq!(invalid_fields("a", queue(json!({"queues": 5}))), [hand]);
-        // 8 of 64 are 48 bits, 12 of 64 are 71.
+        // A hand of 8 out of 64 queues needs 48 bits, and a hand of 12 needs 71.
         assert_eq!(invalid_fields("a", queue(json!({"handSize": 12}))), [hand]);
         assert_eq!(
             invalid_fields("a", json!({"type": "Limited"})),

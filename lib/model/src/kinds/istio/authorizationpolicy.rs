@@ -1,4 +1,4 @@
-//! AuthorizationPolicy: who may speak with workloads, and ask them for what.
+//! AuthorizationPolicy: access control for requests to workloads.
 
 use super::{IstioRules, Names, grants, security};
 use crate::istio::AuthorizationPolicySpec;

@@ -1,4 +1,4 @@
-//! ClusterRbacConfig: which Services go by ServiceRoles, as Istio 1.4 says it.
+//! ClusterRbacConfig (Istio 1.4): selects the Services for which ServiceRoles are enforced.
 
 use super::{IstioRules, Names, plain, rbac};
 use crate::kinds::row::Row;

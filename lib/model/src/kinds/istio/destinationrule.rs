@@ -1,4 +1,4 @@
-//! DestinationRule: how requests reach a service once a route has chosen it.
+//! DestinationRule: the traffic policy that applies to a service after routing.
 
 use super::{IstioRules, Names, grants, v1, v1alpha3, v1beta1};
 use crate::istio::DestinationRuleSpec;

@@ -1,4 +1,4 @@
-//! EnvoyFilter: a change to the proxies' own configuration; of it, rate limits.
+//! EnvoyFilter: patches to the proxy configuration. Only rate limiting is supported.
 
 use super::{IstioRules, Names, grants, row};
 use crate::istio::EnvoyFilterSpec;

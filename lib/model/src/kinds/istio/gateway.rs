@@ -1,4 +1,4 @@
-//! Gateway: where requests enter or leave the mesh.
+//! Istio Gateway: an edge proxy through which traffic enters or leaves the mesh.
 
 use super::{IstioRules, Names, grants, v1, v1alpha3, v1beta1};
 use crate::istio::GatewaySpec;

@@ -1,5 +1,5 @@
-//! The kinds of Kubernetes' Gateway API. Like Istio's they look like custom resources, and are served without their
-//! definitions. They stand behind Istio's in the table, so that `gateway` alone means Istio's.
+//! The Kubernetes Gateway API kinds. Like Istio's, they are built in but look like custom resources, and need no CRDs.
+//! They follow Istio's kinds in the table, so that an unqualified `gateway` means Istio's Gateway.
 
 mod defaults;
 
@@ -82,7 +82,7 @@ const fn v1beta1(stored: &'static Row) -> Row {
     }
 }
 
-/// The rules of one of them.
+/// The Gateway API kinds, which share one [`Rules`] implementation.
 enum Of {
     GatewayClass,
     Gateway,

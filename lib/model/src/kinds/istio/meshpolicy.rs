@@ -1,4 +1,4 @@
-//! MeshPolicy: the Policy of Services that have no other, as Istio 1.4 says it.
+//! MeshPolicy (Istio 1.4): the authentication policy for Services that have no Policy of their own.
 
 use super::{IstioRules, Names, authentication, plain};
 use crate::kinds::row::Row;

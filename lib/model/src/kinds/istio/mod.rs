@@ -1,5 +1,6 @@
-//! Istio's networking kinds: to clients they look like custom resources, and each is one storage in three versions, of
-//! which v1 is stored. Their spellings of old are brought to today's before any rule sees them (`crate::istio`).
+//! Istio's kinds. They are built in but look like custom resources to clients. All versions of a kind share one
+//! storage, in v1 where that version exists. Deprecated fields are converted before any rule sees them
+//! (`crate::istio`).
 
 use serde_json::Value;
 
@@ -28,16 +29,16 @@ pub(super) mod telemetry;
 pub(super) mod virtualservice;
 pub(super) mod workloadentry;
 
-/// The rules of one of these kinds, whatever the version.
+/// The [`Rules`] of an Istio kind, shared by all of its versions.
 struct IstioRules {
-    /// Faults and oddities of an object.
+    /// Validates an object and returns its errors and warnings.
     report: fn(&Value) -> Report,
     columns: &'static [Column<'static>],
     cells: fn(&Value) -> Vec<Value>,
     grants: Grants,
 }
 
-/// Everybody who may see a namespace sees its routes, and who may edit it may change them.
+/// Returns grants that let the `view` role read the resource and the `edit` role write it.
 const fn grants(resource: &'static [&'static str]) -> Grants {
     Grants {
         view: resource,
@@ -48,7 +49,7 @@ const fn grants(resource: &'static [&'static str]) -> Grants {
     }
 }
 
-/// Of a kind whose tables have names and ages alone.
+/// Returns the rules of a kind whose table has only name and age columns.
 const fn plain(report: fn(&Value) -> Report, resource: &'static [&'static str]) -> IstioRules {
     IstioRules {
         report,
@@ -72,7 +73,7 @@ impl Rules for IstioRules {
         false
     }
 
-    /// As a custom resource: no status until a controller writes one.
+    /// As with custom resources, there is no status until a controller writes one.
     fn initial_status(&self, _object: &Value) -> Option<Value> {
         None
     }
@@ -106,7 +107,7 @@ impl Rules for IstioRules {
     }
 }
 
-/// Names of a kind, in singular, plural, short and as a path in the store.
+/// The kind, resource names, short names and storage prefix of an Istio kind.
 struct Names {
     kind: &'static str,
     plural: &'static str,
@@ -138,7 +139,7 @@ const fn row(
     }
 }
 
-/// Of those that say who may speak to whom.
+/// Returns the row of a `security.istio.io` kind.
 const fn security(
     names: &Names,
     version: &'static str,
@@ -154,7 +155,7 @@ const fn security(
     }
 }
 
-/// Of those by which Istio 1.4 said who is heard.
+/// Returns the row of an `authentication.istio.io` kind (Istio 1.4).
 const fn authentication(names: &Names, rules: &'static IstioRules) -> Row {
     Row {
         group: v1alpha1_security::AUTHENTICATION_GROUP,
@@ -163,7 +164,7 @@ const fn authentication(names: &Names, rules: &'static IstioRules) -> Row {
     }
 }
 
-/// Of those by which Istio 1.4 said who may.
+/// Returns the row of an `rbac.istio.io` kind (Istio 1.4).
 const fn rbac(names: &Names, rules: &'static IstioRules) -> Row {
     Row {
         group: v1alpha1_security::RBAC_GROUP,

@@ -1,4 +1,4 @@
-//! PeerAuthentication: whether workloads take connections of those who do not show who they are.
+//! PeerAuthentication: whether workloads require mTLS for inbound connections.
 
 use super::{IstioRules, Names, grants, security};
 use crate::istio::PeerAuthenticationSpec;

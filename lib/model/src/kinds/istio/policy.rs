@@ -1,4 +1,4 @@
-//! Policy: what Services ask of their clients, as Istio 1.4 says it.
+//! Policy (Istio 1.4): the authentication that Services require of their clients.
 
 use super::{IstioRules, Names, authentication, plain};
 use crate::kinds::row::Row;

@@ -1,4 +1,4 @@
-//! RequestAuthentication: whose tokens workloads believe.
+//! RequestAuthentication: the JWT issuers that workloads trust.
 
 use super::{IstioRules, Names, plain, security};
 use crate::kinds::row::Row;

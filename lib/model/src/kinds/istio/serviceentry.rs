@@ -1,4 +1,4 @@
-//! ServiceEntry: a service that the cluster does not know by itself.
+//! ServiceEntry: adds a service that is not a Kubernetes Service to the mesh.
 
 use super::{IstioRules, Names, grants, v1, v1alpha3, v1beta1};
 use crate::istio::ServiceEntrySpec;

@@ -1,4 +1,4 @@
-//! ServiceRole: what may be asked of Services, as Istio 1.4 says it.
+//! ServiceRole (Istio 1.4): a set of permitted requests to Services.
 
 use super::{IstioRules, Names, plain, rbac};
 use crate::kinds::row::Row;

@@ -1,4 +1,4 @@
-//! ServiceRoleBinding: who has a ServiceRole, as Istio 1.4 says it.
+//! ServiceRoleBinding (Istio 1.4): grants a ServiceRole to subjects.
 
 use super::{IstioRules, Names, plain, rbac};
 use crate::kinds::row::Row;

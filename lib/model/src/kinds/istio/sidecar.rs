@@ -1,4 +1,4 @@
-//! Sidecar: what the proxies of some workloads see.
+//! Sidecar: limits the configuration that the proxies of selected workloads receive.
 
 use super::{IstioRules, Names, grants, v1, v1alpha3, v1beta1};
 use crate::istio::SidecarSpec;

@@ -1,4 +1,4 @@
-//! Telemetry: what proxies count, log and trace.
+//! Telemetry: the metrics, access log and tracing settings of proxies.
 
 use super::{IstioRules, Names, plain, row};
 use crate::istio::TELEMETRY_GROUP;

@@ -1,4 +1,4 @@
-//! VirtualService: which requests go where.
+//! VirtualService: routing rules for the requests to a host.
 
 use super::{IstioRules, Names, grants, v1, v1alpha3, v1beta1};
 use crate::istio::VirtualServiceSpec;

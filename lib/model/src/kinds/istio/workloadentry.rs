@@ -1,4 +1,4 @@
-//! WorkloadEntry: an endpoint that is no pod.
+//! WorkloadEntry: a mesh endpoint that is not a pod, such as a VM.
 
 use super::{IstioRules, Names, grants, v1, v1alpha3, v1beta1};
 use crate::istio::WorkloadEntrySpec;

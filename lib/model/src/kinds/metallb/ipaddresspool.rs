@@ -1,4 +1,4 @@
-//! IPAddressPool: addresses that Services of type LoadBalancer may get.
+//! IPAddressPool: the addresses that can be assigned to LoadBalancer Services.
 
 use serde_json::Value;
 

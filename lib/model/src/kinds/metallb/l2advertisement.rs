@@ -1,4 +1,4 @@
-//! L2Advertisement: which nodes announce the addresses of which pools by ARP, and on which interfaces.
+//! L2Advertisement: which nodes announce which address pools with ARP, and on which interfaces.
 
 use serde_json::Value;
 

@@ -1,6 +1,6 @@
-//! MetalLB's kinds, as far as the addresses of LoadBalancer services ask for them: to clients they look like the custom
-//! resources that MetalLB brings, and there is nothing to install. Whoever writes them gives out addresses of the network
-//! that the machines are in, so no role of a namespace grants it.
+//! The MetalLB kinds that configure addresses for LoadBalancer Services. They are built in but look like MetalLB's
+//! custom resources, so nothing has to be installed. They hand out addresses of the nodes' network, so no namespace
+//! role grants access to them.
 
 use serde_json::Value;
 
@@ -35,7 +35,7 @@ const fn row(
     }
 }
 
-/// Faults of a list of label selectors.
+/// Validates a list of label selectors.
 fn check_selectors(list: &Value, path: &str, errors: &mut Errors) {
     for (index, selector) in items(list).iter().enumerate() {
         if let Err(error) = LabelSelector::from_json(selector) {

@@ -1,4 +1,4 @@
-//! Kinds of the group metrics.k8s.io: answered from what nodes measure, never stored.
+//! Kinds of the group `metrics.k8s.io`. They are computed from node measurements and never stored.
 
 use serde_json::Value;
 
@@ -22,7 +22,7 @@ fn columns() -> Vec<Column<'static>> {
     ]
 }
 
-/// What these use together, in the order of the columns.
+/// Returns the total CPU and memory usage of the items, in column order.
 fn usage<'a>(of: impl Iterator<Item = &'a Value> + Clone) -> [Value; 2] {
     RESOURCES.map(|resource| {
         let parts = of.clone().map(|it| string(&it["usage"], resource));

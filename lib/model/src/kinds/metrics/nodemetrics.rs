@@ -1,4 +1,4 @@
-//! NodeMetrics: what a node uses.
+//! NodeMetrics: the CPU and memory usage of a node.
 
 use serde_json::Value;
 

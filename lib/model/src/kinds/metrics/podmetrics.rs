@@ -1,4 +1,4 @@
-//! PodMetrics: what a pod's containers use.
+//! PodMetrics: the CPU and memory usage of a pod's containers.
 
 use serde_json::Value;
 

@@ -1,4 +1,4 @@
-//! Ingress: which requests from outside go to which Service.
+//! Ingress: routes external HTTP requests to Services.
 
 use serde_json::Value;
 
@@ -24,14 +24,14 @@ pub static ROW: Row = Row {
     )
 };
 
-/// Names the class of an Ingress as it was done before there was a field for it.
+/// The legacy annotation that predates `spec.ingressClassName`.
 pub const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
 
 const PATH_TYPES: [&str; 3] = ["Exact", "ImplementationSpecific", "Prefix"];
-/// Nothing of a path that is compared as text may mean another one.
+/// Sequences that `Exact` and `Prefix` paths must not contain, because normalization would change the path.
 const INVALID_PATH_SEQUENCES: [&str; 5] = ["//", "/./", "/../", "%2f", "%2F"];
 const INVALID_PATH_SUFFIXES: [&str; 2] = ["/..", "/."];
-/// Hosts that the table names before it counts the rest.
+/// The number of hosts shown in the table. Further hosts are only counted.
 const MAX_DISPLAYED_HOSTS: usize = 3;
 
 struct Ingress;
@@ -99,7 +99,7 @@ impl Rules for Ingress {
     }
 }
 
-/// Faults of a specification in v1's form.
+/// Validates an Ingress spec in the v1 format.
 fn check(object: &Value, errors: &mut Errors) {
     let spec = &object["spec"];
     let rules = items(&spec["rules"]);
@@ -175,7 +175,7 @@ fn check_status(new: &Value, errors: &mut Errors) {
     }
 }
 
-/// A name, or all names of one more part below it.
+/// Validates a host, which is a DNS name with an optional wildcard as its first label.
 fn check_host(given: &str, path: &str, errors: &mut Errors) {
     for problem in match given.contains('*') {
         true => name::wildcard(given),

@@ -1,4 +1,5 @@
-//! Ingress as networking.k8s.io/v1beta1 had it: the same objects, whose backends are a name and a port.
+//! Ingress in `networking.k8s.io/v1beta1`: a view of the v1 objects in which a backend is a `serviceName` and a
+//! `servicePort`.
 
 use serde_json::{Map, Value, json};
 
@@ -27,7 +28,7 @@ pub static ROW: Row = Row {
 
 struct Ingress;
 
-/// What is the same in both versions is v1's, which is the one that is checked and stored.
+/// Only conversion is needed here: objects are validated and stored as v1.
 impl Rules for Ingress {
     fn to_stored(&self, object: &mut Value) {
         let Some(spec) = object.get_mut("spec") else {

@@ -1,4 +1,4 @@
-//! IngressClass: who serves the Ingresses that name it.
+//! IngressClass: names the controller that serves the Ingresses of the class.
 
 use serde_json::Value;
 
@@ -25,7 +25,7 @@ pub static ROW: Row = Row {
     )
 };
 
-/// Marks the class of Ingresses that name none.
+/// The annotation that marks the default class, which applies to Ingresses that specify none.
 pub const DEFAULT_ANNOTATION: &str = "ingressclass.kubernetes.io/is-default-class";
 
 const MAX_CONTROLLER_BYTES: usize = 250;

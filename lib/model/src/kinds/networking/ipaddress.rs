@@ -1,4 +1,4 @@
-//! IPAddress: an address that is taken, and whose it is. No other Service gets it.
+//! IPAddress: records that an address is allocated and to which object, so that no other Service receives it.
 
 use std::net::IpAddr;
 
@@ -26,13 +26,13 @@ pub static ROW: Row = Row {
     )
 };
 
-/// What names an owner.
+/// The fields of `spec.parentRef`.
 const PARENT_FIELDS: [&str; 4] = ["group", "resource", "namespace", "name"];
 
 struct IpAddress;
 
 impl Rules for IpAddress {
-    /// An address has one name, so that it has one owner.
+    /// Requires the canonical form, so that each address has exactly one name and thus one owner.
     fn validate_name(&self, name: &str) -> Vec<String> {
         match name
             .parse::<IpAddr>()
@@ -68,7 +68,7 @@ impl Rules for IpAddress {
     }
 
     fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
-        // Clients write a group that is empty, or leave it out.
+        // An empty group is equivalent to a missing one.
         let (after, before) = (&new["spec"]["parentRef"], &old["spec"]["parentRef"]);
         if PARENT_FIELDS
             .iter()

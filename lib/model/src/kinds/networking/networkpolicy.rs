@@ -1,4 +1,4 @@
-//! NetworkPolicy: who may speak with pods, and with whom they may.
+//! NetworkPolicy: restricts the ingress and egress traffic of pods.
 
 use serde_json::Value;
 
@@ -31,7 +31,7 @@ const PROTOCOLS: [&str; 3] = ["SCTP", "TCP", "UDP"];
 struct NetworkPolicy;
 
 impl Rules for NetworkPolicy {
-    /// A policy is for what comes in, and for what goes out where it says something of that.
+    /// `policyTypes` defaults to `Ingress`, plus `Egress` if there are egress rules.
     fn default(&self, object: &mut Value) {
         let spec = child(object, "spec");
         for direction in ["ingress", "egress"] {
@@ -112,7 +112,8 @@ impl Rules for NetworkPolicy {
     }
 }
 
-/// Whether a policy means pods by their labels, or by the names of their ports: to follow it is to know all pods.
+/// Returns true if a policy refers to other pods by selector or by named port, so that enforcing it requires watching
+/// all pods.
 pub fn policy_references_pods(policy: &Value) -> bool {
     let of = |direction: &str, field: &'static str| {
         let rules = items(&policy["spec"][direction]).iter();
@@ -209,7 +210,7 @@ fn check_peer(given: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// The first bits of addresses, and how many they are; of IPv4 behind those that IPv6 has for it.
+/// Parses a CIDR into its network address and prefix length. IPv4 is converted to IPv4-mapped IPv6.
 fn parse_cidr(text: &str) -> Option<(u128, u32)> {
     let (address, bits) = text.split_once('/')?;
     let bits: u32 = bits.parse().ok()?;

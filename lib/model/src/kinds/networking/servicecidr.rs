@@ -1,4 +1,4 @@
-//! ServiceCIDR: ranges that Services get their addresses from, one for each family.
+//! ServiceCIDR: the CIDRs from which cluster IPs are allocated, one per IP family.
 
 use serde_json::Value;
 
@@ -60,7 +60,7 @@ impl Rules for ServiceCidr {
         }
     }
 
-    /// The second family may be added.
+    /// Existing CIDRs are immutable, but one of the other IP family may be appended.
     fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
         if !items(&new["spec"]["cidrs"]).starts_with(items(&old["spec"]["cidrs"])) {
             check_immutable(new, old, &["spec", "cidrs"], "field is immutable", errors);

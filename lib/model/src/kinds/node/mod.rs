@@ -1,3 +1,3 @@
-//! Kinds of the group node.k8s.io.
+//! Kinds of the group `node.k8s.io`.
 
 pub(super) mod runtimeclass;

@@ -1,4 +1,4 @@
-//! RuntimeClass: what runs a pod's containers, and what that costs beside them.
+//! RuntimeClass: selects the container runtime handler of a pod and declares its overhead.
 
 use serde_json::Value;
 

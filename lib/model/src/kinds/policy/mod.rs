@@ -1,3 +1,3 @@
-//! Kinds of the group policy.
+//! Kinds of the group `policy`.
 
 pub(super) mod poddisruptionbudget;

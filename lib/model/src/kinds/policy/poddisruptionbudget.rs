@@ -1,4 +1,4 @@
-//! PodDisruptionBudget: how many of an application's pods may be missing because somebody wanted it so.
+//! PodDisruptionBudget: limits how many of an application's pods can be unavailable because of voluntary disruptions.
 
 use serde_json::{Value, json};
 
@@ -42,7 +42,7 @@ impl Rules for PodDisruptionBudget {
         true
     }
 
-    /// Nothing may go before the controller has counted.
+    /// No disruptions are allowed until the controller has computed the status.
     fn initial_status(&self, _object: &Value) -> Option<Value> {
         Some(
             json!({"disruptionsAllowed": 0, "currentHealthy": 0, "desiredHealthy": 0, "expectedPods": 0}),
@@ -123,7 +123,7 @@ impl Rules for PodDisruptionBudget {
     }
 }
 
-/// A number of pods, or a share of them that is no more than all.
+/// Validates a non-negative number of pods or a percentage of at most 100.
 fn check_int_or_percent(spec: &Value, field: &str, errors: &mut Errors) {
     let path = format!("spec.{field}");
     let Value::String(given) = &spec[field] else {

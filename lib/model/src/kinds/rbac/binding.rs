@@ -1,4 +1,4 @@
-//! What both kinds of bindings have in common: a role, and those who have it.
+//! Defaulting, validation and table columns shared by RoleBinding and ClusterRoleBinding.
 
 use serde_json::Value;
 

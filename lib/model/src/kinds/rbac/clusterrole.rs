@@ -1,4 +1,4 @@
-//! ClusterRole: what may be done everywhere, or in whichever namespace a binding names.
+//! ClusterRole: RBAC permissions that can be granted cluster-wide or in the namespace of a RoleBinding.
 
 use serde_json::Value;
 

@@ -1,4 +1,4 @@
-//! ClusterRoleBinding: who has a role everywhere.
+//! ClusterRoleBinding: grants a ClusterRole to subjects cluster-wide.
 
 use serde_json::Value;
 

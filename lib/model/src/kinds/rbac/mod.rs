@@ -1,4 +1,4 @@
-//! Kinds of rbac.authorization.k8s.io: who may do what.
+//! Kinds of the group `rbac.authorization.k8s.io`: role-based access control (RBAC).
 
 mod binding;
 pub(super) mod clusterrole;

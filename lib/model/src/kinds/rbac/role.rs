@@ -1,4 +1,4 @@
-//! Role: what may be done in one namespace.
+//! Role: RBAC permissions within one namespace.
 
 use serde_json::Value;
 

@@ -1,4 +1,4 @@
-//! RoleBinding: who has a role in one namespace.
+//! RoleBinding: grants a role to subjects within one namespace.
 
 use serde_json::Value;
 

@@ -1,4 +1,4 @@
-//! What a role allows.
+//! Validation of the policy rules of Roles and ClusterRoles.
 
 use serde_json::Value;
 
@@ -6,7 +6,7 @@ use crate::kinds::rules::Errors;
 use crate::status::FieldError;
 use crate::validate::items;
 
-/// Faults of a role's rules.
+/// Validates the `rules` of a Role or ClusterRole.
 pub(super) fn check(object: &Value, namespaced: bool, errors: &mut Errors) {
     for (index, rule) in items(&object["rules"]).iter().enumerate() {
         self::rule(rule, namespaced, &format!("rules[{index}]"), errors);

@@ -1,4 +1,5 @@
-//! A claim's status: the devices that it has, who uses them, and what their drivers say of them.
+//! Validation of a ResourceClaim's status: the allocated devices, their consumers, and the device status that drivers
+//! report.
 
 use std::net::IpAddr;
 
@@ -18,11 +19,11 @@ const MAX_ADDRESSES: usize = 16;
 const MAX_INTERFACE_BYTES: usize = 256;
 const MAX_HARDWARE_ADDRESS_BYTES: usize = 128;
 
-/// What tells the devices of one claim apart.
+/// The fields that identify a device within one claim.
 const IDENTITY: [&str; 4] = ["driver", "pool", "device", "shareID"];
 
 fn is_allocated(allocation: &Value, device: &Value) -> bool {
-    // A longer list is an error of its own.
+    // Bound the search. A longer list is reported as a separate error.
     let mut results = items(&allocation["devices"]["results"])
         .iter()
         .take(MAX_ALLOCATION_RESULTS);
@@ -33,7 +34,7 @@ fn is_allocated(allocation: &Value, device: &Value) -> bool {
     })
 }
 
-/// What drivers have said of devices goes with them.
+/// Removes the driver-reported device status when the claim is deallocated.
 pub(super) fn drop_deallocated_status(new: &mut Value, old: &Value) {
     let is_released =
         new["status"]["allocation"].is_null() && !old["status"]["allocation"].is_null();

@@ -1,4 +1,4 @@
-//! One device, as its driver describes it in a ResourceSlice.
+//! Validation of a device in a ResourceSlice.
 
 use trireme_cel::Version;
 
@@ -9,7 +9,7 @@ use crate::kinds::Errors;
 use crate::status::FieldError;
 use crate::validate::{items, name, one_of, scheduling};
 
-/// Attributes and capacities together.
+/// Maximum combined number of attributes and capacities.
 const MAX_ATTRIBUTES_AND_CAPACITIES: usize = 32;
 const MAX_ATTRIBUTE_BYTES: usize = 64;
 const MAX_TAINTS: usize = 16;
@@ -20,7 +20,8 @@ const MAX_VALID_VALUES: usize = 10;
 
 const NODE_SELECTION_FIELDS: [&str; 3] = ["nodeName", "nodeSelector", "allNodes"];
 
-/// `says_reach`: the slice leaves it to each device which nodes reach it.
+/// Validates a device. `per_device_selection` is true if the slice sets `perDeviceNodeSelection`, so that each device
+/// specifies its own nodes.
 pub(super) fn check(device: &FieldCursor<'_>, per_device_selection: bool, errors: &mut Errors) {
     let attributes = device.at("attributes").entries(attribute_name, errors);
     let capacities = device.at("capacity").entries(attribute_name, errors);
@@ -86,7 +87,7 @@ fn check_attribute(attribute: &FieldCursor<'_>, errors: &mut Errors) {
     }
 }
 
-/// In which portions a capacity of `whole` is given.
+/// Validates the request policy of a consumable capacity whose total is `capacity`.
 fn check_request_policy(policy: &FieldCursor<'_>, capacity: i128, errors: &mut Errors) {
     let default = policy.at("default");
     let values = policy.at("validValues").list(MAX_VALID_VALUES, errors);
@@ -147,7 +148,7 @@ fn check_request_policy(policy: &FieldCursor<'_>, capacity: i128, errors: &mut E
     }
 }
 
-/// Those that a pool has, or a device takes.
+/// Validates the counters that a pool provides or a device consumes.
 pub(super) fn check_counters(parent: &FieldCursor<'_>, errors: &mut Errors) {
     let counters = parent.at("counters");
     let all = counters.entries(name::label, errors);
@@ -161,7 +162,7 @@ pub(super) fn check_counters(parent: &FieldCursor<'_>, errors: &mut Errors) {
     }
 }
 
-/// Which nodes reach a slice or a device: said in one of these ways.
+/// Validates the node selection of a slice or device. Exactly one of `fields` must be set.
 pub(super) fn check_node_selection(parent: &FieldCursor<'_>, fields: &[&str], errors: &mut Errors) {
     parent.exactly_one(fields, errors);
     for field in fields.iter().filter_map(|field| parent.if_set(field)) {

@@ -1,4 +1,4 @@
-//! DeviceClass: the devices that claims mean by one name, and what their drivers are told.
+//! DeviceClass: a named selection of devices, with configuration for their drivers.
 
 use serde_json::Value;
 

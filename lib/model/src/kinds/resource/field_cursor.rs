@@ -1,4 +1,4 @@
-//! A part of an object together with its path, and what is asked of such parts again and again.
+//! A cursor that pairs a JSON value with its field path, and the validation helpers for DRA objects.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ use crate::validate::{items, name};
 
 type NameRule = fn(&str) -> Vec<String>;
 
-/// What a driver's own data may take in an object.
+/// Maximum size of opaque driver data.
 const MAX_OPAQUE_BYTES: usize = 10 * 1024;
 
 pub(super) struct FieldCursor<'a> {
@@ -20,7 +20,7 @@ pub(super) struct FieldCursor<'a> {
 }
 
 impl<'a> FieldCursor<'a> {
-    /// A field at the top of an object.
+    /// Returns a cursor for a top-level field of an object.
     pub fn of(object: &'a Value, field: &str) -> FieldCursor<'a> {
         FieldCursor {
             value: &object[field],
@@ -35,7 +35,7 @@ impl<'a> FieldCursor<'a> {
         }
     }
 
-    /// A field that is there; an empty list is as none.
+    /// Returns a cursor for a field if it is set. An empty list counts as unset.
     pub fn if_set(&self, field: &str) -> Option<FieldCursor<'a>> {
         let value = &self.value[field];
         let is_absent = value.is_null() || value.as_array().is_some_and(Vec::is_empty);
@@ -46,7 +46,7 @@ impl<'a> FieldCursor<'a> {
         self.value.as_str().unwrap_or_default()
     }
 
-    /// A quantity, in billionths.
+    /// Returns the value as a quantity in nano-units.
     pub fn amount(&self) -> Option<i128> {
         Quantity::parse(self.text()).ok().map(|it| it.nanos())
     }
@@ -58,7 +58,7 @@ impl<'a> FieldCursor<'a> {
         }
     }
 
-    /// The items of a list; none of one that is too long.
+    /// Returns the items of a list. If it has more than `max` items, reports an error and returns none.
     pub fn list(&self, max: usize, errors: &mut Errors) -> Vec<FieldCursor<'a>> {
         let all = items(self.value);
         if all.len() > max {
@@ -72,7 +72,7 @@ impl<'a> FieldCursor<'a> {
         all.iter().enumerate().map(cursor).collect()
     }
 
-    /// The items of a list in which each has a label of its own in the field `key`.
+    /// Like [`FieldCursor::list`], and validates that each item's `key` field is a unique DNS label.
     pub fn set(&self, key: &str, max: usize, errors: &mut Errors) -> Vec<FieldCursor<'a>> {
         let all = self.list(max, errors);
         for item in &all {
@@ -82,7 +82,7 @@ impl<'a> FieldCursor<'a> {
         all
     }
 
-    /// The values of a map whose keys follow a rule.
+    /// Returns the values of a map and validates its keys with `rule`.
     pub fn entries(&self, rule: NameRule, errors: &mut Errors) -> Vec<FieldCursor<'a>> {
         let mut all = Vec::new();
         for (key, value) in self.value.as_object().into_iter().flatten() {
@@ -97,7 +97,7 @@ impl<'a> FieldCursor<'a> {
         all
     }
 
-    /// A name that has to be there.
+    /// Validates a required name with `rule`.
     pub fn name(&self, rule: NameRule, errors: &mut Errors) {
         if self.text().is_empty() {
             errors.push(FieldError::required(&self.path, ""));
@@ -136,7 +136,7 @@ impl<'a> FieldCursor<'a> {
         }
     }
 
-    /// A field that must not be there.
+    /// Reports an error if `field` is set.
     pub fn forbid(&self, field: &str, detail: &str, errors: &mut Errors) {
         errors.extend(
             self.if_set(field)
@@ -144,7 +144,7 @@ impl<'a> FieldCursor<'a> {
         );
     }
 
-    /// Data that only its driver understands.
+    /// Validates opaque driver data, which must be a JSON object within the size limit.
     pub fn opaque(&self, errors: &mut Errors) {
         if self.value.is_null() {
             errors.push(FieldError::required(&self.path, ""));
@@ -156,7 +156,7 @@ impl<'a> FieldCursor<'a> {
     }
 }
 
-/// No two items agree in all these fields; without fields, the items are texts themselves.
+/// Validates that no two items are equal in all of `fields`. If `fields` is empty, the items are compared as strings.
 pub(super) fn check_unique(all: &[FieldCursor<'_>], fields: &[&str], errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for item in all {

@@ -1,4 +1,5 @@
-//! Kinds of the group resource.k8s.io. The limits of their lists and texts are Kubernetes'.
+//! Kinds of the group `resource.k8s.io` (Dynamic Resource Allocation). The limits on lists and strings are the same as
+//! in Kubernetes.
 
 mod allocation;
 mod device;
@@ -34,7 +35,7 @@ fn pool_name(text: &str) -> Vec<String> {
         .collect()
 }
 
-/// Of an attribute or a capacity: an identifier, perhaps behind a domain and a slash.
+/// Validates an attribute or capacity name: a C identifier with an optional `domain/` prefix.
 fn attribute_name(text: &str) -> Vec<String> {
     let (mut problems, identifier) = match text.split_once('/') {
         Some((domain, identifier)) => (driver_name(domain), identifier),

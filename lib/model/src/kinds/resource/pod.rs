@@ -1,4 +1,4 @@
-//! The claims of a pod, and which of them its containers use.
+//! Validation of a pod's `resourceClaims` and of its containers' references to them.
 
 use serde_json::Value;
 
@@ -7,7 +7,7 @@ use crate::kinds::Errors;
 use crate::status::FieldError;
 use crate::validate::{index_by, items, name};
 
-/// Of the specification at `path`.
+/// Validates the resource claims of the pod spec at `path`.
 pub fn check(value: &Value, path: &str, errors: &mut Errors) {
     let spec = FieldCursor {
         value,

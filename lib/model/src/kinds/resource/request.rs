@@ -1,4 +1,5 @@
-//! What a claim asks for, be it in a template: requests, constraints among them, and what their drivers are told.
+//! Defaulting and validation of a ResourceClaim spec, also inside a template: device requests, constraints and driver
+//! configuration.
 
 use serde_json::Value;
 
@@ -11,7 +12,7 @@ use crate::meta::map_mut;
 use crate::status::FieldError;
 use crate::validate::{items, name, one_of};
 
-/// Requests, constraints, selectors, configurations.
+/// Maximum number of requests, constraints, selectors or configurations.
 pub(super) const MAX_LIST_ITEMS: usize = 32;
 const MAX_SUBREQUESTS: usize = 8;
 const MAX_TOLERATIONS: usize = 16;
@@ -19,7 +20,7 @@ const MAX_EXPRESSION_BYTES: usize = 10 * 1024;
 
 pub(super) const EFFECTS: [&str; 3] = ["NoExecute", "NoSchedule", "None"];
 
-/// The defaults of whatever has a claim's `spec`.
+/// Applies the defaults to the claim spec in the `spec` field of `parent`.
 pub(super) fn default(parent: &mut Value) {
     let spec = map_mut(parent).entry("spec").or_insert(Value::Null);
     for request in each(Some(child(spec, "devices")), "requests") {
@@ -124,7 +125,7 @@ fn check_request(request: &FieldCursor<'_>, errors: &mut Errors) {
     }
 }
 
-/// Those of a request or a class.
+/// Validates the CEL selectors of a request or a DeviceClass.
 pub(super) fn check_selectors(parent: &FieldCursor<'_>, errors: &mut Errors) {
     for selector in parent.at("selectors").list(MAX_LIST_ITEMS, errors) {
         let expression = selector.at("cel").at("expression");
@@ -150,7 +151,7 @@ pub(super) fn check_config(config: &FieldCursor<'_>, errors: &mut Errors) {
     opaque.at("parameters").opaque(errors);
 }
 
-/// The `requests` that something is meant for.
+/// Validates the `requests` list of a constraint or configuration, which must name requests of the claim.
 pub(super) fn check_references(parent: &FieldCursor<'_>, spec: &Value, errors: &mut Errors) {
     let names = parent.at("requests").list(MAX_LIST_ITEMS, errors);
     check_unique(&names, &[], errors);
@@ -169,7 +170,7 @@ pub(super) fn check_reference(name: &FieldCursor<'_>, spec: &Value, errors: &mut
             request["name"] == outer && alternatives.any(|it| it["name"] == inner)
         }
     };
-    // A longer list is an error of its own.
+    // Bound the search. A longer list is reported as a separate error.
     if !items(&spec["devices"]["requests"])
         .iter()
         .take(MAX_LIST_ITEMS)

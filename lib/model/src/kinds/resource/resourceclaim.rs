@@ -1,4 +1,4 @@
-//! ResourceClaim: the wish for devices, and which ones were given.
+//! ResourceClaim: a request for devices, and the resulting allocation.
 
 use serde_json::Value;
 

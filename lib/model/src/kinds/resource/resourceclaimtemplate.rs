@@ -1,4 +1,4 @@
-//! ResourceClaimTemplate: from which each pod that names it gets a claim of its own.
+//! ResourceClaimTemplate: the template from which each referencing pod gets its own ResourceClaim.
 
 use serde_json::Value;
 
@@ -26,7 +26,7 @@ struct ResourceClaimTemplate;
 impl Rules for ResourceClaimTemplate {
     fn default(&self, object: &mut Value) {
         let spec = meta::map_mut(object).entry("spec").or_insert(Value::Null);
-        // Clients in Go always write it, and would seem to change what is immutable.
+        // Go clients always serialize `metadata`, which would otherwise look like a change to the immutable spec.
         child(spec, "metadata");
         request::default(spec);
     }

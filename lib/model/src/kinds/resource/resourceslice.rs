@@ -1,4 +1,4 @@
-//! ResourceSlice: some or all devices of one of a driver's pools, and the nodes that reach them.
+//! ResourceSlice: some or all devices of a driver's pool, and the nodes that can access them.
 
 use serde_json::Value;
 
@@ -11,7 +11,7 @@ use crate::meta;
 use crate::table::Column;
 use crate::validate::{check_immutable, items, not_negative, text};
 
-/// Half as many where one has taints or takes counters.
+/// Maximum number of devices in a slice. It is halved if any device has taints or consumes counters.
 const MAX_DEVICES: usize = 128;
 const MAX_COUNTER_SETS: usize = 8;
 
@@ -41,7 +41,7 @@ impl Rules for ResourceSlice {
         true
     }
 
-    /// A driver that writes a taint again without its time does not make it younger.
+    /// Preserves a taint's `timeAdded` when a driver rewrites the taint without it.
     fn prepare_update(&self, new: &mut Value, old: &Value) {
         for device in each(
             new.get_mut("spec").and_then(Value::as_object_mut),

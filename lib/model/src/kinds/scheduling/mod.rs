@@ -1,4 +1,4 @@
-//! Kinds of the group scheduling.k8s.io.
+//! Kinds of the group `scheduling.k8s.io`.
 
 use serde_json::Value;
 
@@ -9,10 +9,10 @@ pub(super) mod podgroup;
 pub(super) mod priorityclass;
 pub(super) mod workload;
 
-/// Where those that have to do with groups come from.
+/// The OpenAPI package of PodGroup and Workload.
 const PACKAGE: &str = "io.k8s.api.scheduling.v1alpha2";
 
-/// What a group can ask for beside its policy, and does not get.
+/// PodGroup spec fields that Kubernetes defines but Trireme does not support.
 const UNSUPPORTED_FIELDS: [&str; 5] = [
     "disruptionMode",
     "priority",
@@ -21,7 +21,7 @@ const UNSUPPORTED_FIELDS: [&str; 5] = [
     "schedulingConstraints",
 ];
 
-/// The specification of a group, or of a template of groups, at `path`.
+/// Validates the spec of a PodGroup or PodGroup template at `path`.
 fn check_group_spec(spec: &Value, path: &str, errors: &mut Errors) {
     for field in UNSUPPORTED_FIELDS {
         if !spec[field].is_null() {

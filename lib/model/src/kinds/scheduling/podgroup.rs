@@ -1,4 +1,4 @@
-//! PodGroup: pods that get nodes together, or wait together.
+//! PodGroup: a group of pods that can be scheduled all-or-nothing (gang scheduling).
 
 use serde_json::Value;
 

@@ -1,4 +1,4 @@
-//! PriorityClass: a name for how much pods matter.
+//! PriorityClass: maps a name to a pod priority.
 
 use serde_json::Value;
 
@@ -25,7 +25,7 @@ pub static ROW: Row = Row {
     )
 };
 
-/// The classes that every cluster has, with their values and what they are for.
+/// The built-in classes, with their values and descriptions.
 pub const SYSTEM_CLASSES: [(&str, i64, &str); 2] = [
     (
         "system-cluster-critical",
@@ -39,7 +39,7 @@ pub const SYSTEM_CLASSES: [(&str, i64, &str); 2] = [
     ),
 ];
 const SYSTEM_PREFIX: &str = "system-";
-/// What is above is the system's.
+/// The highest user-defined priority. Higher values are reserved for system classes.
 const MAX_USER_PRIORITY: i64 = 1_000_000_000;
 
 struct PriorityClass;

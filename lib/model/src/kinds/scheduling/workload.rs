@@ -1,4 +1,5 @@
-//! Workload: templates for the groups of pods that something is made of. Who makes the pods makes the groups.
+//! Workload: templates for the PodGroups of an application. The controller that creates the pods also creates the
+//! groups.
 
 use std::collections::BTreeSet;
 
@@ -25,7 +26,7 @@ pub static ROW: Row = Row {
     )
 };
 
-/// As Kubernetes has it.
+/// Maximum number of PodGroup templates, as in Kubernetes.
 const MAX_TEMPLATES: usize = 8;
 
 struct Workload;

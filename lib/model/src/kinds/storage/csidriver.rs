@@ -1,4 +1,4 @@
-//! CSIDriver: what a storage driver wants of those who mount its volumes.
+//! CSIDriver: describes how the cluster must attach and mount the volumes of a CSI driver.
 
 use std::collections::BTreeSet;
 
@@ -28,9 +28,9 @@ pub static ROW: Row = Row {
 
 const MODES: [&str; 2] = ["Ephemeral", "Persistent"];
 const GROUP_POLICIES: [&str; 3] = ["File", "None", "ReadWriteOnceWithFSType"];
-/// Ten minutes, as for any token.
+/// The minimum lifetime of a requested token: ten minutes, as for any service account token.
 const MIN_TOKEN_SECONDS: i64 = 600;
-/// Drivers are not asked more often how many volumes a node can have.
+/// The minimum interval at which a driver is polled for the node's volume limit.
 const MIN_UPDATE_PERIOD_SECONDS: i64 = 10;
 
 struct CsiDriver;
@@ -99,7 +99,7 @@ impl Rules for CsiDriver {
         }
     }
 
-    /// Volumes may be mounted as it says; the rest is asked each time.
+    /// Fields that existing mounts depend on are immutable. The others are read on each use.
     fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
         for field in ["attachRequired", "volumeLifecycleModes"] {
             check_immutable(new, old, &["spec", field], "field is immutable", errors);

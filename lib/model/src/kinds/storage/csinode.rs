@@ -1,4 +1,4 @@
-//! CSINode: the storage drivers of a node, by the node's own word.
+//! CSINode: the CSI drivers that a node reports as installed.
 
 use std::collections::BTreeSet;
 
@@ -27,7 +27,7 @@ pub static ROW: Row = Row {
     )
 };
 
-/// Bytes that a driver may call its node by.
+/// Maximum length of the node ID that a driver reports.
 const MAX_NODE_ID_BYTES: usize = 192;
 
 struct CsiNode;
@@ -66,7 +66,8 @@ impl Rules for CsiNode {
         }
     }
 
-    /// A driver that calls its node otherwise is taken out first. How many volumes it can have may change.
+    /// A driver's node ID and topology keys are immutable: the entry must be removed first. Its volume limit can
+    /// change.
     fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
         let stored = index_by(&old["spec"]["drivers"], "name");
         for driver in items(&new["spec"]["drivers"]) {

@@ -1,4 +1,4 @@
-//! CSIStorageCapacity: how much room a driver has for new volumes of a class, and for whom.
+//! CSIStorageCapacity: the capacity that a CSI driver has for new volumes of a StorageClass in one topology segment.
 
 use serde_json::Value;
 

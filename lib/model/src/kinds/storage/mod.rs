@@ -1,4 +1,4 @@
-//! Kinds of the group storage.k8s.io.
+//! Kinds of the group `storage.k8s.io`.
 
 pub(super) mod csidriver;
 pub(super) mod csinode;

@@ -1,4 +1,4 @@
-//! StorageClass: who makes volumes, and how.
+//! StorageClass: the provisioner and parameters for dynamically provisioned volumes.
 
 use serde_json::Value;
 
@@ -25,7 +25,8 @@ pub static ROW: Row = Row {
     )
 };
 
-/// Marks the class that claims get which name none; the older name still counts.
+/// The annotations that mark the default class, which applies to claims that specify none. The beta annotation is still
+/// honoured.
 pub const DEFAULT_CLASS_ANNOTATIONS: [&str; 2] = [
     "storageclass.kubernetes.io/is-default-class",
     "storageclass.beta.kubernetes.io/is-default-class",
@@ -35,7 +36,7 @@ const MODES: [&str; 2] = ["Immediate", "WaitForFirstConsumer"];
 const POLICIES: [&str; 2] = ["Delete", "Retain"];
 const MAX_PARAMETERS: usize = 512;
 
-/// Whether claims that name no class get this one.
+/// Returns true if this is a default StorageClass.
 pub fn is_default_class(class: &Value) -> bool {
     let mut annotations = DEFAULT_CLASS_ANNOTATIONS.iter();
     annotations.any(|mark| meta::annotation(class, mark) == Some("true"))
@@ -111,7 +112,7 @@ impl Rules for StorageClass {
         }
     }
 
-    /// Volumes were made by what it says; who wants it otherwise makes another class.
+    /// The provisioning settings are immutable, because existing volumes were created from them.
     fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
         for field in ["parameters", "provisioner", "reclaimPolicy"] {
             if new[field] != old[field] {

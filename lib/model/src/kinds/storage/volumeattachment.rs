@@ -1,4 +1,4 @@
-//! VolumeAttachment: the wish that a driver makes a volume reachable from a node, and what came of it.
+//! VolumeAttachment: a request to a CSI driver to attach a volume to a node, and its result.
 
 use serde_json::{Value, json};
 

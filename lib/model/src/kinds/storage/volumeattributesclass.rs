@@ -1,4 +1,4 @@
-//! VolumeAttributesClass: settings of a volume that its driver can change while it is in use.
+//! VolumeAttributesClass: volume parameters that a CSI driver can modify while the volume is in use.
 
 use serde_json::Value;
 
@@ -24,7 +24,7 @@ pub static ROW: Row = Row {
     )
 };
 
-/// As of a StorageClass: how many parameters there may be, and how long they may be together.
+/// Limits on the number and the total size of parameters, as for a StorageClass.
 const MAX_PARAMETERS: usize = 512;
 const MAX_PARAMETERS_BYTES: usize = 256 * 1024;
 
@@ -63,7 +63,7 @@ impl Rules for VolumeAttributesClass {
         }
     }
 
-    /// Volumes were set by what it says; who wants it otherwise makes another class.
+    /// The driver and parameters are immutable, because existing volumes were configured from them.
     fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
         for field in ["driverName", "parameters"] {
             if new[field] != old[field] {

@@ -1,4 +1,4 @@
-//! Faults of a value beside its schema.
+//! Validates a value against a structural schema.
 
 use serde_json::{Map, Value};
 
@@ -18,17 +18,17 @@ fn json_type_name(value: &Value) -> &'static str {
     }
 }
 
-/// Which part of an object is judged by its schema.
+/// The part of an object that is validated against the schema.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part {
     Whole,
-    /// Of the rest only what rules say of it.
+    /// Only `status`. CEL rules still apply to the whole object.
     Status,
 }
 
 impl Structural {
-    /// Finds every fault of an object, which `old` was before a change. Parts that did not change keep the faults they had;
-    /// the answer is what rules say of them nevertheless. `errors` already has what is wrong with the metadata.
+    /// Validates an object, appending to `errors`, which already holds the metadata errors. Errors in parts that are
+    /// unchanged from `old` are ratcheted; ratcheted CEL rule failures are returned as warnings.
     pub fn check(
         &self,
         new: &Value,
@@ -58,7 +58,7 @@ impl Structural {
         if !self.has_rules() {
             return Vec::new();
         }
-        // A rule is written for objects of the right form.
+        // CEL rules assume a structurally valid object, so these errors prevent their evaluation.
         let blocks = |error: &FieldError| {
             matches!(
                 error.kind,
@@ -85,7 +85,8 @@ impl Structural {
         path: &str,
         errors: &mut Vec<FieldError>,
     ) {
-        // Further errors would not be listed. If these are ratcheted away below, so would those be that are skipped here.
+        // Further errors would not be listed. If the existing errors are ratcheted away below, those skipped here would
+        // be too.
         if errors.len() > MAX_CAUSES || value.is_null() && self.nullable {
             return;
         }
@@ -98,7 +99,8 @@ impl Structural {
         match value {
             Value::Object(map) => {
                 for (name, value) in map {
-                    // The version of what is stored is not the one it was written in.
+                    // Do not ratchet `apiVersion` and `kind`: the stored version may differ from the one that the
+                    // object was written in.
                     let visible =
                         !(path.is_empty() && matches!(name.as_str(), "apiVersion" | "kind"));
                     let old = old.filter(|_| visible).and_then(|old| old.get(name));
@@ -137,7 +139,7 @@ impl Structural {
             SchemaType::Array => value.is_array(),
             SchemaType::String => value.is_string(),
             SchemaType::Integer => match value.as_number() {
-                // 3.0 is an integer to Kubernetes.
+                // Kubernetes accepts 3.0 as an integer.
                 Some(number) => {
                     number.is_i64()
                         || number
@@ -154,7 +156,7 @@ impl Structural {
         }
     }
 
-    /// Calls `see` with every part that has a schema, and its path.
+    /// Calls `visitor` with the schema, value and path of every node that has a schema.
     fn visit(&self, value: &Value, path: &str, visitor: &mut dyn FnMut(&Structural, &Value, &str)) {
         visitor(self, value, path);
         match value {
@@ -176,7 +178,7 @@ impl Structural {
         }
     }
 
-    /// Objects within the object have a type, and a name that they could be stored by.
+    /// Checks that embedded resources have an `apiVersion` and a `kind`, and that their name is a valid path segment.
     fn check_embedded_resources(&self, value: &Value, path: &str, errors: &mut Vec<FieldError>) {
         self.visit(value, path, &mut |schema, value, path| {
             if path.is_empty() || !schema.is_resource || !value.is_object() {
@@ -196,7 +198,7 @@ impl Structural {
         });
     }
 
-    /// Items of a set, and of a list with keys, are each there once.
+    /// Checks that sets and associative lists have no duplicate items.
     fn check_duplicates(&self, value: &Value, path: &str, errors: &mut Vec<FieldError>) {
         self.visit(value, path, &mut |schema, value, path| {
             let Some(list) = value.as_array() else {
@@ -223,7 +225,7 @@ impl Structural {
         });
     }
 
-    /// The schema of what stands at a path of fields: `spec.replicas`.
+    /// Returns the schema at a field path such as `spec.replicas`.
     pub(crate) fn at(&self, path: &[&str]) -> Option<&Structural> {
         path.iter()
             .try_fold(self, |schema, name| schema.child(name))

@@ -1,4 +1,4 @@
-//! What a value must be beside its type.
+//! OpenAPI value validations: bounds, lengths, patterns, enums, formats and logical junctors.
 
 use std::sync::OnceLock;
 
@@ -10,7 +10,7 @@ use super::{Structural, flag, normalize_numbers, strings, text};
 use crate::pattern;
 use crate::status::FieldError;
 
-/// How many schemas of a list a value has to satisfy.
+/// How many of the subschemas a value must match (`allOf`, `anyOf`, `oneOf` or `not`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Junctor {
     All,
@@ -19,7 +19,7 @@ enum Junctor {
     None,
 }
 
-/// A pattern, which is compiled when the first text is held against it.
+/// A regular expression, compiled on first use.
 #[derive(Debug)]
 struct Pattern {
     text: String,
@@ -27,7 +27,7 @@ struct Pattern {
 }
 
 impl Pattern {
-    /// One that cannot be read fits nothing, and no definition with one is accepted.
+    /// Returns true if the string matches. An invalid pattern matches nothing; CRD validation rejects such patterns.
     fn matches(&self, text: &str) -> bool {
         let compiled = self
             .compiled
@@ -54,7 +54,7 @@ pub(super) struct Constraints {
     combinations: Vec<(Junctor, Vec<Structural>)>,
 }
 
-/// Everything of a schema that is read here.
+/// The schema keywords that this module handles.
 const KEYWORDS: [&str; 18] = [
     "required",
     "enum",
@@ -76,13 +76,13 @@ const KEYWORDS: [&str; 18] = [
     "not",
 ];
 
-/// But for what rounding has done to it: 0.3 is a multiple of 0.1.
+/// Returns true if the quotient is an integer within rounding error, so that 0.3 is a multiple of 0.1.
 fn is_integral(quotient: f64) -> bool {
     (quotient - quotient.round()).abs() <= quotient.abs() * 2.0 * f64::EPSILON
 }
 
 impl Constraints {
-    /// None for a value that only has a type, as most have.
+    /// Parses the constraints of a schema. Returns `None` in the common case that there are none.
     pub fn read(map: &Map<String, Value>) -> Option<Box<Constraints>> {
         if !KEYWORDS.iter().any(|keyword| map.contains_key(*keyword)) {
             return None;
@@ -231,7 +231,8 @@ impl Constraints {
         }
     }
 
-    /// Schemas of which a value has to satisfy some. Where it satisfies none, the faults beside the nearest one are told too.
+    /// Checks `allOf`, `anyOf`, `oneOf` and `not`. If no alternative matches, the errors of the closest one are also
+    /// reported.
     fn check_junctors(&self, value: &Value, path: &str, errors: &mut Vec<FieldError>) {
         for (junctor, schemas) in &self.combinations {
             let mut matching = 0;
@@ -280,7 +281,7 @@ impl Constraints {
                 Junctor::None if matching == 0 => continue,
                 Junctor::None => ("must not validate the schema (not)".to_owned(), Vec::new()),
             };
-            // Kubernetes names no field for these.
+            // Kubernetes reports these errors without a field path.
             errors.push(FieldError::invalid(
                 "<nil>",
                 "",

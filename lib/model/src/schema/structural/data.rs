@@ -1,4 +1,4 @@
-//! How rules see the values of a schema.
+//! Maps structural schemas to the CEL types that validation rules operate on.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,12 +7,12 @@ use trireme_cel::{self as cel, Field, ListSemantics, Shape, escape};
 
 use super::{ListType, SchemaType, Structural};
 
-/// Bytes that a character can take.
+/// Maximum size of one character in bytes.
 const MAX_CHAR_BYTES: u64 = 4;
-/// Quotes, a colon and a comma around a field.
+/// JSON overhead of a field in bytes: two quotes, a colon and a comma.
 const FIELD_OVERHEAD_BYTES: u64 = 4;
 
-/// The shape of a schema's values; none for those that no rule can look at.
+/// Returns the CEL shape of a schema's values, or `None` if rules cannot access them.
 pub(crate) fn shape(schema: &Structural) -> Option<Shape> {
     let limits = schema.limits.as_deref();
     let max_length = limits.and_then(|limits| limits.max_length);
@@ -64,7 +64,8 @@ pub(crate) fn shape(schema: &Structural) -> Option<Shape> {
     Some(shape)
 }
 
-/// A name as expressions write it. Rules cannot reach what cannot be written, but comparing lists needs it.
+/// Escapes a field name for CEL. A name that cannot be escaped is kept as is: rules cannot access it, but list
+/// comparison needs it.
 fn escaped(name: &str) -> String {
     escape(name).unwrap_or_else(|| name.to_owned())
 }

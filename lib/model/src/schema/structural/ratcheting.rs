@@ -1,4 +1,5 @@
-//! What a value was before a change: an object that was stored with a fault may keep it as long as that part stays as it is.
+//! CRD validation ratcheting (KEP-4008): correlates values with their old versions, so that a stored invalid value is
+//! accepted as long as it is unchanged.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +7,7 @@ use serde_json::Value;
 
 use super::{ListType, Structural};
 
-/// The items that a list had before a change, by their keys. Only items with keys are recognised.
+/// The items of a list before an update, indexed by key. Only the items of associative lists can be correlated.
 pub(super) struct OldItems<'a> {
     keys: &'a [String],
     items: BTreeMap<Vec<Option<String>>, &'a Value>,
@@ -18,7 +19,7 @@ impl<'a> OldItems<'a> {
         values.map(|value| value.map(Value::to_string)).collect()
     }
 
-    /// Returns the value that an item had before.
+    /// Returns the old version of an item.
     pub fn get(&self, item: &Value) -> Option<&'a Value> {
         if self.items.is_empty() {
             return None;
@@ -41,7 +42,7 @@ impl Structural {
         index
     }
 
-    /// Whether a value says what it said before, in whatever order the items of its lists with keys are.
+    /// Returns true if a value is unchanged, ignoring the order of items in associative lists.
     pub(super) fn is_unchanged(&self, new: &Value, old: &Value) -> bool {
         match (new, old) {
             (Value::Object(new), Value::Object(before)) => {

@@ -1,4 +1,4 @@
-//! The rules that a definition writes in CEL: `x-kubernetes-validations`.
+//! Evaluation of a CRD's CEL validation rules (`x-kubernetes-validations`).
 
 use std::sync::{Arc, OnceLock};
 
@@ -8,16 +8,16 @@ use trireme_cel::{CompileError, EvalError, Meter, Program, Shape, Type, Value as
 use super::{Structural, flag, join, shape, text};
 use crate::status::{FieldError, FieldErrorKind, MAX_CAUSES};
 
-/// The most one rule may cost: about a tenth of a second.
+/// Maximum runtime cost of one rule: about 0.1 seconds.
 pub(crate) const MAX_RULE_COST: u64 = 1_000_000;
-/// The most all rules together may cost for one object: about a second.
+/// Maximum total runtime cost of all rules for one object: about one second.
 const MAX_OBJECT_COST: u64 = 10_000_000;
-/// The most steps of real work (see [`Meter`]) that all rules together may take for one object.
+/// Maximum total number of evaluation steps (see [`Meter`]) of all rules for one object.
 const MAX_OBJECT_STEPS: u64 = 50_000_000;
-/// Longest message that an expression may make.
+/// Maximum length of the result of a `messageExpression`.
 const MAX_MESSAGE_BYTES: usize = 5 * 1024;
 
-/// One rule as it was written.
+/// One validation rule, as written in the CRD.
 #[derive(Clone, Debug)]
 pub(crate) struct Rule {
     pub rule: String,
@@ -25,11 +25,11 @@ pub(crate) struct Rule {
     pub message_expression: String,
     reason: FieldErrorKind,
     pub field_path: String,
-    /// Whether the rule also holds for objects that were not there before.
+    /// `optionalOldSelf`: a transition rule is also evaluated when there is no old value.
     pub optional_old: bool,
 }
 
-/// A rule that can be evaluated.
+/// A compiled rule and its message expression.
 #[derive(Debug)]
 pub(crate) struct Compiled {
     pub program: Result<Program, CompileError>,
@@ -39,7 +39,7 @@ pub(crate) struct Compiled {
 #[derive(Debug)]
 pub(super) struct Rules {
     rules: Vec<Rule>,
-    /// Made when the first object is held against them.
+    /// Compiled lazily, when the first object is validated.
     compiled: OnceLock<Option<(Arc<Shape>, Vec<Compiled>)>>,
 }
 
@@ -62,7 +62,7 @@ impl Rule {
         }
     }
 
-    /// Compiles a rule about values of this shape.
+    /// Compiles the rule for values of this shape.
     pub fn compile(&self, shape: &Arc<Shape>) -> Compiled {
         let own = shape.type_of();
         let old = if self.optional_old {
@@ -79,7 +79,7 @@ impl Rule {
         }
     }
 
-    /// What an error calls the rule.
+    /// Returns the text that identifies the rule in errors: its message, or else its expression.
     fn name(&self) -> &str {
         if self.message.is_empty() {
             &self.rule
@@ -102,23 +102,23 @@ impl Rules {
     }
 }
 
-/// What stands in for a value that was there before the change.
+/// The old state of a value, for transition rules and ratcheting.
 #[derive(Clone, Copy)]
 struct OldValue<'a> {
-    /// The value that `oldSelf` is.
+    /// The value of `oldSelf`.
     old: Option<&'a Value>,
-    /// Whether the value, or the nearest one around it that can be recognised, is what it was.
+    /// True if the value is unchanged or, where it cannot be correlated, its nearest correlated ancestor is.
     unchanged: bool,
 }
 
-/// Holds an object against all rules of its schema.
+/// Evaluates all the rules of a schema against one object.
 struct RuleEvaluator<'e> {
     errors: &'e mut Vec<FieldError>,
     warnings: Vec<String>,
-    /// What is left to spend.
+    /// Remaining cost budget.
     budget: u64,
     steps: u64,
-    /// Set when no further rule is looked at.
+    /// True once a cost limit has stopped evaluation.
     stopped: bool,
 }
 
@@ -133,7 +133,7 @@ impl Structural {
             || self.items.as_deref().is_some_and(Structural::has_rules)
     }
 
-    /// Holds an object against the rules. The answer is what is wrong with parts that did not change.
+    /// Evaluates the rules against an object. Failures in unchanged parts are returned as warnings.
     pub(super) fn evaluate_rules(
         &self,
         new: &Value,
@@ -154,7 +154,7 @@ impl Structural {
 }
 
 impl RuleEvaluator<'_> {
-    /// The rules of a value and of what is in it.
+    /// Evaluates the rules of a value and of its descendants.
     fn evaluate_value<'a>(
         &mut self,
         schema: &'a Structural,
@@ -181,7 +181,8 @@ impl RuleEvaluator<'_> {
                     };
                     let old = before.old.and_then(|old| old.get(name));
                     let mut before = within(child, value, old);
-                    // The version of what is stored is not the one it was written in.
+                    // Do not ratchet `apiVersion` and `kind`: the stored version may differ from the one that the
+                    // object was written in.
                     before.unchanged &=
                         !(path.is_empty() && matches!(name.as_str(), "apiVersion" | "kind"));
                     let path = if schema.properties.contains_key(name) {
@@ -249,7 +250,7 @@ impl RuleEvaluator<'_> {
         }
     }
 
-    /// An error about a rule and not about the value: in the value's place stands its type.
+    /// Records a failure to compile or evaluate a rule. The error shows the schema type instead of the value.
     fn invalid(&mut self, path: &str, schema: &Structural, reason: String) {
         let path = if path.is_empty() { "<nil>" } else { path };
         self.errors
@@ -314,7 +315,7 @@ impl RuleEvaluator<'_> {
         let rendered = context.message.and_then(|program| {
             let meter = Meter::new(MAX_RULE_COST);
             let rendered = variables().and_then(|variables| program.evaluate(variables, &meter));
-            // A message that fails to evaluate has had its cost too.
+            // A message expression is charged even if it fails.
             let within_budget = self.spend(&meter);
             let text = match rendered {
                 Ok(Found::String(text)) if within_budget => text.trim().to_owned(),
@@ -338,7 +339,7 @@ impl RuleEvaluator<'_> {
         }
     }
 
-    /// Takes costs out of the budget. Nothing more is evaluated when it is used up.
+    /// Deducts the cost from the budget. Returns false, and stops further evaluation, once the budget is exhausted.
     fn spend(&mut self, meter: &Meter) -> bool {
         match self.budget.checked_sub(meter.cost()) {
             Some(left) => self.budget = left,
@@ -350,7 +351,7 @@ impl RuleEvaluator<'_> {
     }
 }
 
-/// What is said when a rule does not hold.
+/// The context needed to report a rule's failure.
 struct RuleContext<'a> {
     rule: &'a Rule,
     message: Option<&'a Program>,
@@ -378,8 +379,8 @@ impl RuleContext<'_> {
     }
 }
 
-/// The field that a rule says its fault is in: `.spec.host` or `['a.b']`, as paths in errors are written. The error says why
-/// it is none of the schema.
+/// Converts a rule's `fieldPath` (`.spec.host` or `['a.b']`) to the path syntax of field errors. Fails if the path is
+/// malformed or not in the schema.
 pub(crate) fn field_path(path: &str, schema: &Structural) -> Result<String, String> {
     let mut written = String::new();
     let mut schema = schema;
@@ -412,7 +413,7 @@ pub(crate) fn field_path(path: &str, schema: &Structural) -> Result<String, Stri
     Ok(written)
 }
 
-/// `'name']`: the name, and what follows the bracket.
+/// Parses `'name']` and returns the name and the rest of the input.
 fn quoted(text: &str) -> Result<(String, &str), String> {
     let inner = text
         .strip_prefix('\'')

@@ -1,4 +1,4 @@
-//! Objects beside the schema of a definition.
+//! Tests for pruning, defaulting and validating objects against a CRD schema.
 
 use serde_json::{Value, json};
 
@@ -178,7 +178,7 @@ fn cel_rules_are_enforced() {
         messages(&schema, &of(1, "db-b"), Some(&of(1, "db-a"))),
         ["spec: Forbidden: the name stays"]
     );
-    // What is no new fault is a warning, and a rule about the change is never forgiven.
+    // An existing violation is ratcheted to a warning. Transition rules are never ratcheted.
     assert_eq!(
         messages(&schema, &of(2, "a"), Some(&of(1, "a"))),
         ["warning: spec.name: Invalid value: \"a\": failed rule: self.startsWith('db-')"]
@@ -192,7 +192,7 @@ fn cel_rules_are_enforced() {
         messages(&schema, &sized(2), Some(&sized(3))),
         ["spec.size: Invalid value: 2: only grows"]
     );
-    // A rule needs an object of the right form.
+    // Rules are not evaluated on a structurally invalid object.
     assert_eq!(
         messages(&schema, &json!({"spec": {"least": "x"}}), None),
         [
@@ -201,7 +201,7 @@ fn cel_rules_are_enforced() {
              existing errors to complete validation"
         ]
     );
-    // One that needs a field says which.
+    // A rule that reads a missing field names it in the error.
     assert_eq!(
         messages(&schema, &json!({"spec": {"least": 1}}), None),
         [

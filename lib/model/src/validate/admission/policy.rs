@@ -1,4 +1,4 @@
-//! Admission policies, and the bindings that bring them into force.
+//! Validation of admission policies and their bindings.
 
 use std::collections::BTreeSet;
 
@@ -20,13 +20,14 @@ const REASONS: [&str; 4] = [
 const PATCH_TYPES: [&str; 2] = ["ApplyConfiguration", "JSONPatch"];
 const ACTIONS: [&str; 3] = ["Audit", "Deny", "Warn"];
 const NOT_FOUND_ACTIONS: [&str; 2] = ["Allow", "Deny"];
-/// What is deleted can no longer be changed, and who connects writes nothing.
+/// The operations that a mutating policy may match. DELETE and CONNECT requests write no object.
 const MUTABLE_OPERATIONS: [&str; 2] = ["CREATE", "UPDATE"];
 const MAX_AUDIT_ANNOTATIONS: usize = 20;
-/// Bytes of an expression for the audit.
+/// Maximum length of an audit annotation's `valueExpression`.
 const MAX_VALUE_EXPRESSION_BYTES: usize = 5 * 1024;
 
-/// What both sorts of policies have. Answers with what their expressions know.
+/// Validates the fields that validating and mutating policies share. Returns the CEL environment and the variable types
+/// for their expressions.
 fn policy(spec: &Value, makes: bool, errors: &mut Errors) -> (Declarations, VariableTypes) {
     one_of(spec, "spec", "failurePolicy", &FAILURE_POLICIES, errors);
     let known = Declarations {
@@ -68,7 +69,7 @@ fn policy(spec: &Value, makes: bool, errors: &mut Errors) -> (Declarations, Vari
         } else if !names.insert(given) {
             errors.push(FieldError::duplicate(field_path, given));
         }
-        // Each knows those before it.
+        // A variable can refer only to the variables before it.
         let expression = Expression {
             optional_one_of: known,
             variables: &earlier,
@@ -274,7 +275,7 @@ fn check_mutable_operations(resources: &Value, path: &str, errors: &mut Errors) 
     }
 }
 
-/// Faults of a binding, of a policy that changes objects or of one that refuses them.
+/// Validates the binding of a validating or mutating policy.
 pub(crate) fn binding(object: &Value, is_mutating: bool, errors: &mut Errors) {
     let spec = &object["spec"];
     let policy = text(spec, "policyName");
@@ -323,7 +324,7 @@ fn param_ref(reference: &Value, errors: &mut Errors) {
     one_of(reference, path, field, allowed, errors);
 }
 
-/// `validationActions` of a binding.
+/// Validates the `validationActions` of a binding.
 pub(crate) fn actions(spec: &Value, errors: &mut Errors) {
     let (path, given) = ("spec.validationActions", &spec["validationActions"]);
     let mut seen = BTreeSet::new();

@@ -1,4 +1,4 @@
-//! Which requests a webhook or policy says it is for.
+//! Validation of the rules that select requests for a webhook or admission policy.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ use crate::validate::{Errors, items, metadata, name};
 const OPERATIONS: [&str; 5] = ["*", "CONNECT", "CREATE", "DELETE", "UPDATE"];
 const SCOPES: [&str; 3] = ["*", "Cluster", "Namespaced"];
 
-/// A rule with its operations.
+/// Validates a `RuleWithOperations`.
 pub(super) fn rule(rule: &Value, path: &str, errors: &mut Errors) {
     let operations = items(&rule["operations"]);
     check_wildcard_list(rule, path, "operations", "operations", errors);
@@ -37,7 +37,7 @@ pub(super) fn rule(rule: &Value, path: &str, errors: &mut Errors) {
     optional_one_of(rule, path, "scope", &SCOPES, errors);
 }
 
-/// A list in which `*` says everything.
+/// Checks that a list is not empty and that a `*` entry is its only entry.
 fn check_wildcard_list(rule: &Value, path: &str, field: &str, what: &str, errors: &mut Errors) {
     let (all, path) = (items(&rule[field]), format!("{path}.{field}"));
     if all.is_empty() {
@@ -56,7 +56,7 @@ fn resources(list: &Value, path: &str, errors: &mut Errors) {
     if all.is_empty() {
         errors.push(FieldError::required(path, ""));
     }
-    // Resources all of whose parts are meant, and parts that are meant of all resources.
+    // Track the `resource/*` and `*/subresource` wildcards.
     let (mut wildcard_resources, mut wildcard_subresources) = (BTreeSet::new(), BTreeSet::new());
     for (index, one) in all.iter().enumerate() {
         let path = format!("{path}[{index}]");
@@ -92,7 +92,7 @@ fn resources(list: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// `matchConstraints` of a policy, or `matchResources` of a binding.
+/// Validates a policy's `matchConstraints` or a binding's `matchResources`.
 pub(super) fn match_resources(resources: &Value, path: &str, errors: &mut Errors) {
     optional_one_of(resources, path, "matchPolicy", &MATCH_POLICIES, errors);
     for field in ["namespaceSelector", "objectSelector"] {

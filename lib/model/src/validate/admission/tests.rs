@@ -1,10 +1,12 @@
+//! Tests for the validation of webhook configurations and admission policies.
+
 use serde_json::{Value, json};
 
 use crate::defaults;
 use crate::kinds::{self, Kind};
 use crate::validate;
 
-/// The fields that are wrong with a new object, once it is complete.
+/// Applies defaults to a new object and returns its validation errors.
 fn validation_errors(kind: &Kind, mut object: Value) -> Vec<String> {
     object["metadata"] = json!({"name": "a"});
     defaults::apply(kind, &mut object);
@@ -79,7 +81,7 @@ fn expressions_are_compiled_on_write() {
         errors[0].contains("undeclared reference to 'variables'"),
         "{errors:?}"
     );
-    // Without a kind there are no parameters.
+    // `params` is not declared without a `paramKind`.
     let errors = policy(|it| it["validations"][0]["expression"] = json!("params.x == 1"));
     assert!(
         errors[0].contains("undeclared reference to 'params'"),

@@ -1,17 +1,17 @@
-//! A container's own word on when it is started again.
+//! Per-container restart policy and restart rules (KEP-5307).
 
 use serde_json::Value;
 
 use crate::status::FieldError;
 use crate::validate::{Errors, items, one_of, text};
 
-/// Of a container, and exit codes of a rule: Kubernetes' numbers.
+/// Maximum number of restart rules per container, as in Kubernetes. `MAX_EXIT_CODES` is the limit per rule.
 const MAX_RULES: usize = 20;
 const MAX_EXIT_CODES: usize = 255;
 
 const RESTART_ALL: &str = "RestartAllContainers";
 
-/// `restartPolicy` and `restartPolicyRules` of a container in the pod's `list`.
+/// Validates the `restartPolicy` and `restartPolicyRules` of a container in the pod's `list`.
 pub fn policy(container: &Value, path: &str, list: &str, errors: &mut Errors) {
     let own = text(container, "restartPolicy");
     let rules = items(&container["restartPolicyRules"]);
@@ -67,7 +67,7 @@ pub fn policy(container: &Value, path: &str, list: &str, errors: &mut Errors) {
     }
 }
 
-/// Whether the pod's container of that name can run again after an end with this code.
+/// Returns true if the named container can be restarted after it exits with this code.
 pub fn may_restart(spec: &Value, name: &str, exit_code: i64) -> bool {
     let all = || {
         items(&spec["containers"])

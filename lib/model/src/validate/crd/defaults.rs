@@ -1,4 +1,4 @@
-//! Defaults, which have to be what their schema asks for.
+//! Checks that the defaults in a CRD schema are valid against that schema.
 
 use serde_json::Value;
 

@@ -1,4 +1,4 @@
-//! What a version has beside its schema: columns, scale and selectable fields.
+//! Validation of a CRD version's printer columns, scale subresource and selectable fields.
 
 use std::collections::BTreeSet;
 
@@ -19,10 +19,10 @@ const FORMATS: [&str; 8] = [
     "int64",
     "password",
 ];
-/// Most fields that selectors may name.
+/// Maximum number of selectable fields.
 const MAX_SELECTABLE_FIELDS: usize = 8;
 
-/// A path that begins at the object.
+/// Checks that a JSON path starts with `.`, and returns true if it does.
 fn check_simple_path(given: &str, path: &str, errors: &mut Errors) -> bool {
     let is_valid = given.starts_with('.');
     if !is_valid {

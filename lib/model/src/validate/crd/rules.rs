@@ -1,4 +1,4 @@
-//! Rules in CEL: whether they can be read, and what they can cost.
+//! Validation of a CRD's CEL rules: compilation and estimated cost.
 
 use std::sync::Arc;
 
@@ -9,11 +9,11 @@ use crate::schema::{Rule, Structural, field_path, shape};
 use crate::status::FieldError;
 use crate::validate::{Errors, items, text};
 
-/// The most that one rule may cost, as often as it can apply.
+/// Maximum estimated cost of one rule, multiplied by the number of values that it can apply to.
 const MAX_ESTIMATED_COST: u64 = 10_000_000;
-/// The most that all rules of a schema may cost together.
+/// Maximum estimated total cost of all the rules of a schema.
 const MAX_ESTIMATED_TOTAL_COST: u64 = 100_000_000;
-/// Of rules that cost too much together, so many are named.
+/// Number of the most expensive rules that are reported when the total cost is too high.
 const MAX_REPORTED_RULES: usize = 4;
 
 const REASONS: [&str; 4] = [
@@ -23,7 +23,7 @@ const REASONS: [&str; 4] = [
     "FieldValueRequired",
 ];
 
-/// What is wrong with the rules of one schema before they are read.
+/// Validates the fields of one schema node's rules, without compiling them.
 pub fn check_rule_fields(schema: &Value, path: &str, errors: &mut Errors) {
     for (index, rule) in items(&schema["x-kubernetes-validations"])
         .iter()
@@ -68,7 +68,7 @@ pub fn check_rule_fields(schema: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// Reads all rules of a schema whose structure is sound.
+/// Compiles all the rules of a valid structural schema and checks their cost.
 pub fn check(schema: &Value, path: &str, errors: &mut Errors) {
     let mut costs = Costs::default();
     let root = Structural::read(schema);
@@ -90,13 +90,13 @@ pub fn check(schema: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// Where a schema stands.
+/// The position of a node in the schema.
 #[derive(Clone)]
 struct SchemaPosition {
     path: String,
-    /// How often its values can be there; none where nothing limits it.
+    /// Maximum cardinality of the node's values, or `None` if it is unbounded.
     cardinality: Option<u64>,
-    /// The list around it whose items cannot be told from those before a change.
+    /// Path of the enclosing list whose items cannot be correlated with their old versions, if any.
     uncorrelatable: Option<String>,
 }
 

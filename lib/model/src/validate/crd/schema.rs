@@ -1,4 +1,4 @@
-//! Schemas: what a definition may say of its objects.
+//! Validation of the OpenAPI schema of a CRD version.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,8 @@ use crate::validate::{Errors, items, text};
 
 const TYPES: [&str; 6] = ["array", "boolean", "integer", "number", "object", "string"];
 
-/// What may stand at the root where the status is a part of its own, as Kubernetes names it.
+/// The keywords allowed at the schema root when the status subresource is enabled, with their names in Kubernetes'
+/// error message.
 const ALLOWED_AT_ROOT: [(&str, &str); 22] = [
     ("description", "Description"),
     ("type", "Type"),
@@ -39,7 +40,7 @@ const ALLOWED_AT_ROOT: [(&str, &str); 22] = [
     ("x-kubernetes-validations", "XValidations"),
 ];
 
-/// Words of OpenAPI that structural schemas do without.
+/// OpenAPI keywords that structural schemas do not support.
 const UNSUPPORTED: [&str; 6] = [
     "id",
     "additionalItems",
@@ -49,7 +50,7 @@ const UNSUPPORTED: [&str; 6] = [
     "$ref",
 ];
 
-/// Everything wrong with the schema of a version.
+/// Validates the schema of a version.
 pub fn check(schema: &Value, path: &str, status: bool, errors: &mut Errors) {
     let Some(map) = schema.as_object() else {
         return;
@@ -70,7 +71,7 @@ pub fn check(schema: &Value, path: &str, status: bool, errors: &mut Errors) {
     let is_structural = found.is_empty();
     errors.append(&mut found);
     check_keywords(schema, path, None, errors);
-    // Rules are compiled for schemas that say what their values are.
+    // Compile CEL rules only if the schema is otherwise valid.
     if is_structural && errors.len() == before {
         rules::check(schema, path, errors);
     }
@@ -96,7 +97,7 @@ fn root(map: &Map<String, Value>, path: &str, errors: &mut Errors) {
     }
 }
 
-/// The schemas right within one, with their places.
+/// Returns the direct subschemas of a schema, with their paths.
 pub fn subschemas<'a>(schema: &'a Value, path: &str) -> Vec<(String, &'a Value)> {
     let mut found = Vec::new();
     for field in ["properties", "patternProperties", "definitions"] {
@@ -117,7 +118,7 @@ pub fn subschemas<'a>(schema: &'a Value, path: &str) -> Vec<(String, &'a Value)>
     found
 }
 
-/// Calls `see` with a schema and all that are in it.
+/// Calls `visit` on a schema and on all its subschemas.
 pub fn each(schema: &Value, visit: &mut dyn FnMut(&Value)) {
     visit(schema);
     for (_, inner) in subschemas(schema, "") {
@@ -125,7 +126,8 @@ pub fn each(schema: &Value, visit: &mut dyn FnMut(&Value)) {
     }
 }
 
-/// What each schema may say by itself. `meta` is the field of the object's own type or metadata that it is in.
+/// Validates the keywords of each schema node. `meta` is the top-level `apiVersion`, `kind` or `metadata` field that
+/// contains the node, if any.
 fn check_keywords(schema: &Value, path: &str, meta: Option<&str>, errors: &mut Errors) {
     let at = |field: &str| format!("{path}.{field}");
     let kind = text(schema, "type");
@@ -186,7 +188,7 @@ fn check_keywords(schema: &Value, path: &str, meta: Option<&str>, errors: &mut E
     }
 }
 
-/// How lists and maps merge.
+/// Validates the `x-kubernetes-list-type`, `-list-map-keys` and `-map-type` extensions.
 fn check_topology(schema: &Value, path: &str, errors: &mut Errors) {
     let at = |field: &str| format!("{path}.{field}");
     let kind = text(schema, "type");
@@ -236,7 +238,7 @@ fn check_topology(schema: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// Items of a set are compared as wholes.
+/// Checks that the items of a set are atomic.
 fn set(item_schema: &Value, path: &str, errors: &mut Errors) {
     let (keyword, atomic) = match text(item_schema, "type") {
         "array" => (

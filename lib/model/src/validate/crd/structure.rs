@@ -1,4 +1,4 @@
-//! Structural schemas: one that says of every value which type it has, apart from what is asked of it beyond that.
+//! Checks that a CRD schema is structural: every value has a type that is declared outside of logical junctors.
 
 use serde_json::{Value, json};
 
@@ -14,7 +14,7 @@ enum Level {
     Field,
 }
 
-/// What only the schema itself may say, and no condition on it: the word, and how it has to be there.
+/// Keywords that are forbidden inside logical junctors, each with the required state as worded in the error.
 const FORBIDDEN: [(&str, &str); 11] = [
     ("type", "empty"),
     ("default", "undefined"),
@@ -39,7 +39,7 @@ pub fn check(schema: &Value, path: &str, errors: &mut Errors) {
     errors.append(&mut found);
 }
 
-/// The schemas that a value has to satisfy beside its own.
+/// Returns the subschemas under `allOf`, `anyOf`, `oneOf` and `not`.
 fn junctors<'a>(schema: &'a Value, path: &str) -> Vec<(String, &'a Value)> {
     let of = |(junctor_path, _): &(String, &Value)| {
         let keyword = junctor_path[path.len() + 1..].split('[').next();
@@ -58,7 +58,7 @@ fn has_keyword(schema: &Value, keyword: &str) -> bool {
     }
 }
 
-/// A schema that describes a value.
+/// Checks the structural invariants of a schema node outside of logical junctors.
 fn check_structure(schema: &Value, level: Level, path: &str, errors: &mut Errors) {
     let at = |field: &str| format!("{path}.{field}");
     let kind = text(schema, "type");
@@ -133,7 +133,7 @@ fn check_structure(schema: &Value, level: Level, path: &str, errors: &mut Errors
     }
 }
 
-/// The type and metadata of an object are as everywhere.
+/// Checks the schemas of `apiVersion`, `kind` and `metadata` in a root or embedded object.
 fn metadata(schema: &Value, level: Level, path: &str, errors: &mut Errors) {
     for (name, expected) in [
         ("kind", "string"),
@@ -162,12 +162,12 @@ fn metadata(schema: &Value, level: Level, path: &str, errors: &mut Errors) {
     }
 }
 
-/// `anyOf` an integer or a string is how older clients are told of values that are either.
+/// Returns true for the `anyOf` pattern that describes an int-or-string value to older clients.
 fn is_int_or_string(any_of: &Value) -> bool {
     *any_of == json!([{"type": "integer"}, {"type": "string"}])
 }
 
-/// What is asked of a value beyond its type.
+/// Checks a node's value validations: its pattern and its logical junctors.
 fn check_value_validations(schema: &Value, path: &str, errors: &mut Errors) {
     let given = text(schema, "pattern");
     if let Err(detail) = pattern::compile(given) {
@@ -191,7 +191,7 @@ fn check_value_validations(schema: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-/// A condition, which describes nothing itself.
+/// Checks a subschema inside a logical junctor, which may only constrain values.
 fn check_nested(schema: &Value, int_or_string: bool, path: &str, errors: &mut Errors) {
     if !int_or_string {
         check_value_validations(schema, path, errors);
@@ -224,7 +224,7 @@ fn check_nested(schema: &Value, int_or_string: bool, path: &str, errors: &mut Er
     }
 }
 
-/// A condition speaks only of what the schema describes.
+/// Checks that every field and item used inside a logical junctor is also declared outside of it.
 fn check_completeness(
     junctor: &Value,
     schema: &Value,

@@ -1,4 +1,4 @@
-//! Definitions that cannot be served, and why.
+//! Tests for CRD validation.
 
 use serde_json::{Value, json};
 
@@ -33,7 +33,7 @@ fn validation_errors(change: impl FnOnce(&mut Value)) -> Vec<String> {
     errors.iter().map(ToString::to_string).collect()
 }
 
-/// Changes the schema of `spec`, whose faults are told below one path.
+/// Modifies the schema of `spec` and returns the errors, with paths relative to it.
 fn in_spec(change: impl FnOnce(&mut Value)) -> Vec<String> {
     let errors = validation_errors(|object| {
         let schema = &mut object["spec"]["versions"][0]["schema"]["openAPIV3Schema"];
@@ -208,7 +208,7 @@ fn rules_are_compiled_and_their_cost_estimated() {
         ),
         "{costly:?}"
     );
-    // The items of a plain list cannot be told from those before.
+    // The items of an atomic list cannot be correlated with their old versions.
     let uncorrelatable = in_spec(|spec| {
         spec["properties"]["hosts"]["items"]["x-kubernetes-validations"] =
             json!([{"rule": "self == oldSelf"}]);

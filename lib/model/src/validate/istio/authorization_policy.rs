@@ -1,4 +1,4 @@
-//! AuthorizationPolicy: what a rule may ask for. Source: `ValidateAuthorizationPolicy` of Istio 1.2x.
+//! AuthorizationPolicy validation, based on `ValidateAuthorizationPolicy` of Istio 1.2x.
 
 use std::net::IpAddr;
 
@@ -8,7 +8,7 @@ use crate::istio::{
     AuthorizationSource, Targeted, claim_of_condition, gateway_api,
 };
 
-/// Names of conditions that stand for themselves.
+/// Condition keys that take no `[NAME]` subscript.
 const KEYS: [&str; 11] = [
     "request.auth.principal",
     "request.auth.audiences",
@@ -23,7 +23,7 @@ const KEYS: [&str; 11] = [
     "connection.sni",
 ];
 
-/// Whom a policy or a Telemetry is for.
+/// Validates the `selector` and `targetRefs` of a policy or Telemetry.
 pub(super) fn check_target(spec: &impl Targeted, report: &mut Report) {
     let targets = spec.targets();
     if let Some(labels) = spec.labels() {
@@ -50,7 +50,7 @@ pub(super) fn check_target(spec: &impl Targeted, report: &mut Report) {
     }
 }
 
-/// A provider is asked before tokens are read, so that it can bring one.
+/// Validates a CUSTOM policy. The provider is called before JWT authentication, so that it can supply a token.
 fn check_custom(spec: &AuthorizationPolicySpec, report: &mut Report) {
     if spec.provider.as_ref().is_none_or(|it| it.name.is_empty()) {
         report.required(
@@ -143,7 +143,7 @@ fn any_value(_: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// An address, or a range of them.
+/// Checks an IP address or CIDR.
 fn addresses(value: &str) -> Result<(), String> {
     let (address, bits) = match value.split_once('/') {
         Some((address, bits)) => (address, Some(bits)),
@@ -169,7 +169,7 @@ fn port(value: &str) -> Result<(), String> {
     }
 }
 
-/// Whole, by its beginning (`/a*`), by its end (`*.html`), or with `{*}` and `{**}` for parts of it.
+/// Checks a path pattern: exact, prefix (`/a*`), suffix (`*.html`), or a template with `{*}` and `{**}`.
 fn path(value: &str) -> Result<(), String> {
     if !value.contains(['{', '}']) {
         return Ok(());

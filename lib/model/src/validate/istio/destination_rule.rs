@@ -1,4 +1,4 @@
-//! DestinationRule: its host, policies and subsets.
+//! DestinationRule validation: host, traffic policies and subsets.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,5 @@
-//! EnvoyFilter: rate limits and nothing else. Whatever else would be patched is refused with what to use instead.
+//! EnvoyFilter validation. Only rate limiting patches are supported; other patches are rejected with a pointer to the
+//! alternative.
 
 use serde_json::{Map, Value};
 
@@ -20,7 +21,7 @@ pub fn check(spec: &EnvoyFilterSpec, report: &mut Report) {
     }
 }
 
-/// A field of Envoy's configuration, in either spelling.
+/// Returns a field of an Envoy configuration by its snake_case or camelCase name.
 fn field<'a>(value: &'a Map<String, Value>, snake: &str, camel: &str) -> Option<&'a Value> {
     value.get(snake).or_else(|| value.get(camel))
 }
@@ -69,7 +70,8 @@ fn config_patch(patch: &ConfigPatch, path: &str, report: &mut Report) {
     }
 }
 
-/// Whatever a filter is called, Envoy goes by the type of its configuration.
+/// Returns true if the filter's configuration type is a rate limit. Envoy selects a filter by that type, not by its
+/// name.
 fn is_rate_limit(filter: &Map<String, Value>) -> bool {
     let config = field(filter, "typed_config", "typedConfig").and_then(Value::as_object);
     let config_string = |name: &str| config.and_then(|it| it.get(name)).and_then(Value::as_str);
@@ -90,7 +92,8 @@ fn only_rate_limits() -> String {
     )
 }
 
-/// What a virtual host or route may say: settings of these filters, and descriptors (`rate_limits`).
+/// Validates a virtual host or route patch, which may set only the rate limit filters' settings and `rate_limits`
+/// descriptors.
 fn route_level(value: &Map<String, Value>, path: &str, report: &mut Report) {
     for (name, inner) in value {
         match name.as_str() {

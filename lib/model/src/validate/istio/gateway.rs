@@ -1,4 +1,4 @@
-//! Gateway: its servers.
+//! Validation of an Istio Gateway and its servers.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! GatewayClass, Gateway and ReferenceGrant of the Gateway API: the rules that its definitions have.
+//! Validation of the Gateway API's GatewayClass, Gateway and ReferenceGrant, following the rules in their CRDs.
 
 use std::collections::BTreeSet;
 
@@ -26,14 +26,14 @@ pub(super) fn unique(values: impl Iterator<Item = String>, path: &str, report: &
     }
 }
 
-/// A name as DNS has them, where one is given.
+/// Checks that an optional value is a DNS subdomain.
 pub(super) fn domain(text: &str, path: &str, report: &mut Report) {
     if let Some(detail) = name::subdomain(text).pop().filter(|_| !text.is_empty()) {
         report.invalid(path, text, detail);
     }
 }
 
-/// The same, whose first label may be `*`.
+/// Checks an optional hostname, whose first label may be `*`.
 pub(super) fn hostname(text: &str, path: &str, report: &mut Report) {
     let below = text.strip_prefix("*.").filter(|it| !it.is_empty());
     domain(below.unwrap_or(text), path, report);

@@ -1,4 +1,4 @@
-//! HTTPRoute, GRPCRoute and TLSRoute of the Gateway API: the rules that its definitions have.
+//! Validation of the Gateway API's HTTPRoute, GRPCRoute and TLSRoute, following the rules in their CRDs.
 
 use super::gateway_api::{at_most, domain, hostname, port, reference, unique};
 use super::{Report, at, header, host};
@@ -7,7 +7,7 @@ use crate::istio::gateway_api::{
     Filter, GrpcMethod, HeaderModifier, Location, Match, Method, Reference, RouteSpec, Rule,
 };
 
-/// The API's limit for most of its lists.
+/// The Gateway API's size limit for most lists.
 const MAX_ITEMS: usize = 16;
 
 pub fn http_or_grpc_route(object: &Object<RouteSpec>, report: &mut Report) {

@@ -1,4 +1,4 @@
-//! Names and values of headers.
+//! Validation of HTTP header names and values.
 
 use std::sync::OnceLock;
 
@@ -10,7 +10,7 @@ use crate::istio::{HeaderOperations, Headers};
 
 const PSEUDO: [&str; 5] = [":method", ":scheme", ":authority", ":path", ":status"];
 
-/// RFC 7230's token.
+/// Returns true if the name is an RFC 7230 token.
 pub fn is_name(name: &str) -> bool {
     static PATTERN: OnceLock<Option<Regex>> = OnceLock::new();
     PATTERN
@@ -19,7 +19,7 @@ pub fn is_name(name: &str) -> bool {
         .is_some_and(|pattern| pattern.is_match(name))
 }
 
-/// A header that a match names: also HTTP/2's own, and Istio's `@request.auth.claims...`.
+/// Checks a header name in a match, which may also be an HTTP/2 pseudo-header or Istio's `@request.auth.claims...`.
 pub fn matched_name(name: &str) -> Check {
     if name.is_empty() {
         return Err("header name cannot be empty".to_owned());
@@ -30,7 +30,7 @@ pub fn matched_name(name: &str) -> Check {
     Err(format!("header name {name} is not a valid header name"))
 }
 
-/// Whether the name stands for a claim of the request's token.
+/// Returns true if the name refers to a JWT claim.
 pub fn is_claim(name: &str) -> bool {
     crate::istio::claim_of_header(name).is_some()
 }
@@ -66,7 +66,7 @@ fn changed(name: &str) -> Check {
     Ok(())
 }
 
-/// Changes of headers, as routes and destinations have them.
+/// Validates the header operations of a route or destination.
 pub fn operations(headers: Option<&Headers>, path: &str, report: &mut Report) {
     let Some(headers) = headers else { return };
     let mut side = |side: Option<&HeaderOperations>, which: &str, name_check: fn(&str) -> Check| {
@@ -87,7 +87,8 @@ pub fn operations(headers: Option<&Headers>, path: &str, report: &mut Report) {
     side(headers.response.as_ref(), "response", changed);
 }
 
-/// A value may hold Envoy's variables: `%NAME%`, `%NAME(argument)%`, `%NAME(["argument"])%`; `%%` is a percent sign.
+/// Checks a header value, which may contain Envoy variables: `%NAME%`, `%NAME(argument)%` or `%NAME(["argument"])%`.
+/// `%%` is a literal percent sign.
 pub fn value(text: &str) -> Check {
     if text
         .bytes()

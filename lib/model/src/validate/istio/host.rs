@@ -1,4 +1,5 @@
-//! Names, ports, labels and visibility, in Istio's words. Each check answers the first fault.
+//! Validation of hostnames, ports, labels and `exportTo`, with the same messages as Istio. Checks that return a
+//! `Result` stop at the first error.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -19,7 +20,7 @@ fn matches(cell: &'static OnceLock<Option<Regex>>, pattern: &str, text: &str) ->
         .is_some_and(|pattern| pattern.is_match(text))
 }
 
-/// A label of a DNS name; letters of either case, as in Istio.
+/// Returns true for a DNS label. Upper-case letters are allowed, as in Istio.
 pub fn is_dns_label(text: &str) -> bool {
     static PATTERN: OnceLock<Option<Regex>> = OnceLock::new();
     text.len() <= LABEL_MAX_BYTES
@@ -30,7 +31,7 @@ pub fn is_dns_label(text: &str) -> bool {
         )
 }
 
-/// As [`is_dns_label`], or `*`, or one that starts with `*`.
+/// Returns true for a DNS label that may also be, or start with, `*`.
 fn is_wildcard_label(text: &str) -> bool {
     static PATTERN: OnceLock<Option<Regex>> = OnceLock::new();
     text.len() <= LABEL_MAX_BYTES
@@ -60,7 +61,7 @@ fn labels(domain: &str) -> Check {
         ));
     }
     for (index, label) in parts.iter().enumerate() {
-        // A name may end with the root's dot.
+        // Allow a trailing dot.
         if index + 1 == parts.len() && label.is_empty() {
             return Ok(());
         }
@@ -78,7 +79,7 @@ pub fn domain(name: &str) -> Check {
     labels(name)
 }
 
-/// A DNS name whose first label may be or begin with a wildcard.
+/// Checks a DNS name whose first label may be, or start with, a wildcard.
 pub fn wildcard_domain(name: &str) -> Check {
     length(name)?;
     let (first, rest) = match name.split_once('.') {
@@ -100,7 +101,7 @@ fn partial_wildcard(name: &str) -> Check {
     Ok(())
 }
 
-/// A wildcard that is not a whole label is taken by ServiceEntries with a warning only.
+/// Warns about a wildcard that is only part of a label, which ServiceEntries accept.
 pub fn warn_partial_wildcard(path: &str, name: &str, report: &mut Report) {
     if let Err(detail) = partial_wildcard(name) {
         report.warn(path, detail);
@@ -119,7 +120,7 @@ pub fn address(text: &str) -> Check {
     }
 }
 
-/// An address, or a block of them.
+/// Checks an IP address or CIDR.
 pub fn subnet(text: &str) -> Check {
     let Some((first, bits)) = text.split_once('/') else {
         return address(text);
@@ -135,7 +136,7 @@ pub fn subnet(text: &str) -> Check {
     }
 }
 
-/// What follows `unix://`.
+/// Checks the path after `unix://`.
 pub fn unix_path(path: &str) -> Check {
     if path.is_empty() {
         return Err("unix address must not be empty".to_owned());
@@ -164,7 +165,7 @@ pub fn port_name(name: &str) -> Check {
     }
 }
 
-/// `namespace/name` as Gateways and Sidecars list hosts.
+/// Validates a `namespace/dnsName` host entry of a Gateway or Sidecar.
 pub fn host_entry(entry: &str, is_gateway: bool, path: &str, report: &mut Report) {
     let name = match entry.split_once('/') {
         None if is_gateway => entry,
@@ -200,7 +201,7 @@ pub fn host_entry(entry: &str, is_gateway: bool, path: &str, report: &mut Report
     report.check(path, entry, partial_wildcard(name));
 }
 
-/// References to Gateways: `namespace/name`, a name, or `mesh`.
+/// Validates gateway references: `namespace/name`, a plain name, or `mesh`.
 pub fn gateways(names: &[String], path: &str, report: &mut Report) {
     for (index, gateway) in names.iter().enumerate() {
         let path = super::at(path, "gateways", index);
@@ -249,7 +250,7 @@ pub fn label_map(labels: &BTreeMap<String, String>, path: &str, report: &mut Rep
     }
 }
 
-/// Selectors of Sidecars, ServiceEntries, EnvoyFilters and DestinationRules.
+/// Validates the workload selector of a Sidecar, ServiceEntry, EnvoyFilter or DestinationRule.
 pub fn selector(labels: &BTreeMap<String, String>, path: &str, report: &mut Report) {
     for (key, value) in labels {
         let pair = format!("{key}={value}");
@@ -265,7 +266,7 @@ pub fn selector(labels: &BTreeMap<String, String>, path: &str, report: &mut Repo
     }
 }
 
-/// Whose `exportTo` it is.
+/// The kind of object whose `exportTo` is validated.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Exporter {
     ServiceEntry,
@@ -316,7 +317,7 @@ pub fn export_to(namespace: &str, entries: &[String], exporter: Exporter, report
     }
 }
 
-/// Whether two names, each possibly with a wildcard, have names in common.
+/// Returns true if two possibly wildcarded hostnames match a common name.
 pub fn overlap(one: &str, other: &str) -> bool {
     match (one.strip_prefix('*'), other.strip_prefix('*')) {
         (Some(one), Some(other)) => one.ends_with(other) || other.ends_with(one),
@@ -326,7 +327,7 @@ pub fn overlap(one: &str, other: &str) -> bool {
     }
 }
 
-/// Whether every name that `one` stands for is one that `other` stands for.
+/// Returns true if `other` matches every name that `one` matches.
 pub fn is_within(one: &str, other: &str) -> bool {
     match (one.strip_prefix('*'), other.strip_prefix('*')) {
         (Some(one), Some(other)) => one.ends_with(other),
@@ -336,7 +337,7 @@ pub fn is_within(one: &str, other: &str) -> bool {
     }
 }
 
-/// What Istio's names of protocols come down to.
+/// The classes into which Istio's protocol names fall.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Protocol {
     Http,
@@ -346,7 +347,7 @@ pub enum Protocol {
 }
 
 impl Protocol {
-    /// `None` for names that Istio does not know.
+    /// Parses a protocol name. Returns `None` if Istio does not know it.
     pub fn parse(text: &str) -> Option<Protocol> {
         match text.to_ascii_lowercase().as_str() {
             "http" | "http2" | "grpc" | "grpc-web" | "http_proxy" => Some(Protocol::Http),
@@ -358,7 +359,7 @@ impl Protocol {
     }
 }
 
-/// An empty name means that the protocol is detected.
+/// Checks a protocol name. An empty name selects protocol detection.
 pub fn protocol(name: &str) -> Check {
     if name.is_empty() || Protocol::parse(name).is_some() {
         Ok(())

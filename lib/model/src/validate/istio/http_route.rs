@@ -1,4 +1,4 @@
-//! HTTP routes: what they match, what they do, and what does not go together.
+//! Validation of VirtualService HTTP routes: matches, actions and conflicting fields.
 
 use std::collections::BTreeMap;
 
@@ -15,13 +15,13 @@ use crate::istio::{
     grpc_status,
 };
 
-/// Longest expression that Istio sends to Envoy.
+/// Maximum length of a regular expression that Istio sends to Envoy.
 const REGEX_MAX_BYTES: usize = 1024;
-/// Bodies are copied into every proxy's configuration.
+/// Direct response size above which a warning is given. The body is copied into every proxy's configuration.
 const BODY_WARN_BYTES: usize = 100 * 1024;
 const BODY_MAX_BYTES: usize = 1024 * 1024;
 
-/// Conditions of retries beside status codes.
+/// The valid `retryOn` policies, in addition to HTTP status codes.
 const RETRY_ON: [&str; 16] = [
     "5xx",
     "gateway-error",
@@ -134,7 +134,7 @@ fn matches(matched: &HttpMatchRequest, path: &str, report: &mut Report) {
         for (name, text) in headers {
             let path = format!("{path}.{field}[{name}]");
             report.check(&path, name.as_str(), header::matched_name(name));
-            // In `withoutHeaders` a lone star is Istio's way to say that the header is there at all.
+            // In `withoutHeaders`, Istio treats the regex `*` as a test for the header's presence.
             if !(field == "withoutHeaders" && *text == StringMatch::Regex("*".to_owned())) {
                 string_match(Some(text), &path, field, false, report);
             }
@@ -313,7 +313,7 @@ fn percentage(percentage: Option<&Percent>, path: &str, report: &mut Report) {
         return;
     };
     let value = *value;
-    // Envoy draws among a million.
+    // Envoy's resolution is one in a million.
     if !(0.0..=100.0).contains(&value) || value > 0.0 && value < 0.0001 {
         let detail = format!("percentage {value} is neither 0.0, nor in range [0.0001, 100.0]");
         report.invalid(format!("{path}.percentage.value"), value, detail);
@@ -476,7 +476,7 @@ fn rewrite(rewrite: Option<&HttpRewrite>, path: &str, report: &mut Report) {
     report.check(&format!("{path}.match"), rule.r#match.as_str(), fault);
 }
 
-/// The authority is set in one place only.
+/// Checks that a route sets the `:authority` header at most once.
 fn authority(route: &HttpRoute, path: &str, report: &mut Report) {
     let mut current = route
         .rewrite

@@ -1,4 +1,4 @@
-//! Balancing: keys, tables, localities, slow start.
+//! Validation of load balancer settings: consistent hashing, locality load balancing and warmup.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use crate::istio::{
     ZoneAwareLbSetting,
 };
 
-/// Envoy's largest Maglev table is below this.
+/// Exclusive upper bound for the size of a Maglev table, from Envoy.
 const MAGLEV_TABLE_SIZE_LIMIT: u64 = 5_000_011;
 const TOPOLOGY_LABELS: [&str; 3] = [
     "topology.kubernetes.io/region",
@@ -186,7 +186,7 @@ fn zone_aware(setting: &ZoneAwareLbSetting, path: &str, report: &mut Report) {
     );
 }
 
-/// No two of these localities may have places in common.
+/// Checks that the localities are well formed and do not overlap.
 fn check_localities(localities: &[&str], path: &str, report: &mut Report) {
     let (mut seen, mut prefixes) = (BTreeSet::new(), BTreeSet::new());
     for locality_name in localities {

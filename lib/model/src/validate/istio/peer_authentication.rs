@@ -1,4 +1,4 @@
-//! PeerAuthentication: what connections must be.
+//! PeerAuthentication validation: workload selector and port-level mTLS.
 
 use super::{Report, host};
 use crate::istio::PeerAuthenticationSpec;

@@ -1,4 +1,4 @@
-//! RequestAuthentication: where keys and tokens are.
+//! RequestAuthentication validation: JWKS sources and token locations.
 
 use serde_json::Value;
 

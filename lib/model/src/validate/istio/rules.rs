@@ -1,5 +1,5 @@
-//! The rules that the table of types tells beside shapes: required fields, enumerations, durations, ranges, and fields
-//! of which only one may be given.
+//! Checks the constraints declared in the type table: required fields, enums, durations, ranges and mutually exclusive
+//! fields.
 
 use serde_json::{Map, Value};
 
@@ -8,7 +8,7 @@ use crate::istio::Duration;
 use crate::schema::tree::{Container, Field, Rule, Shape, Type, tree};
 use crate::status::FieldError;
 
-/// The shortest that Istio takes, and the finest step.
+/// Istio's minimum duration and its precision.
 const MILLISECOND_NANOS: u128 = 1_000_000;
 
 pub fn check(definition: &str, object: &Value, report: &mut Report) {

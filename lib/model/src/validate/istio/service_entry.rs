@@ -1,4 +1,4 @@
-//! ServiceEntry and WorkloadEntry: names, ports, and endpoints as the resolution allows them.
+//! Validation of ServiceEntry and WorkloadEntry: hosts, ports, and the endpoints that each resolution mode allows.
 
 use std::collections::BTreeSet;
 
@@ -54,7 +54,7 @@ pub fn check(spec: &ServiceEntrySpec, namespace: &str, report: &mut Report) {
     host::export_to(namespace, &spec.export_to, Exporter::ServiceEntry, report);
 }
 
-/// As Istio's messages name it.
+/// Returns the resolution mode's name as used in Istio's messages.
 fn name_of(resolution: Resolution) -> &'static str {
     match resolution {
         Resolution::None => "NONE",
@@ -92,7 +92,7 @@ fn addresses(spec: &ServiceEntrySpec, report: &mut Report) {
     }
 }
 
-/// Names of the ports.
+/// Validates the ports and returns their names.
 fn ports(spec: &ServiceEntrySpec, report: &mut Report) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     let mut numbers = BTreeSet::new();
@@ -210,7 +210,7 @@ fn dynamic(spec: &ServiceEntrySpec, report: &mut Report) {
     }
 }
 
-/// One endpoint. `ports` are the names of its service's ports, where that is known.
+/// Validates one endpoint. `ports` holds the port names of its service, if known.
 pub fn endpoint(
     endpoint: &WorkloadEntrySpec,
     path: &str,

@@ -1,4 +1,4 @@
-//! Sidecar: listeners and what may be reached.
+//! Sidecar validation: ingress and egress listeners and the outbound traffic policy.
 
 use std::collections::{BTreeMap, BTreeSet};
 

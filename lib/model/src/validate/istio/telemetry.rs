@@ -1,4 +1,4 @@
-//! Telemetry: shares, labels and filters.
+//! Telemetry validation: tracing, metric overrides and access log filters.
 
 use super::authorization_policy::check_target;
 use super::{Report, at, header};

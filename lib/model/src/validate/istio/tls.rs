@@ -1,11 +1,11 @@
-//! TLS settings, towards servers and towards clients.
+//! Validation of Istio's client and server TLS settings.
 
 use super::Report;
 use crate::istio::{
     ClientTlsMode, ClientTlsSettings, ServerTlsMode, ServerTlsSettings, TlsProtocol,
 };
 
-/// Most certificates of one server: one of each kind of key.
+/// Maximum number of certificates per server: one for each key type.
 const MAX_CERTIFICATES: usize = 2;
 
 pub fn client(settings: Option<&ClientTlsSettings>, path: &str, report: &mut Report) {
@@ -145,7 +145,7 @@ fn passes_through(mode: ServerTlsMode) -> bool {
     )
 }
 
-/// Files, where no Secret is named.
+/// Validates the certificate files of a server that does not use a Secret.
 fn certificates(tls: &ServerTlsSettings, path: &str, report: &mut Report) {
     let prefix = if tls.mode == ServerTlsMode::Simple {
         "SIMPLE TLS"

@@ -1,4 +1,4 @@
-//! Traffic policies: of rules, subsets and ports.
+//! Validation of the traffic policies of a DestinationRule, its subsets and its ports.
 
 use super::{Report, at, host, load_balancer, tls};
 use crate::istio::{

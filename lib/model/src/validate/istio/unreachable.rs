@@ -1,4 +1,4 @@
-//! Routes that no request can reach, since those before them take all: warnings.
+//! Warns about VirtualService routes that are unreachable because earlier routes match all their requests.
 
 use std::collections::BTreeMap;
 
@@ -45,7 +45,7 @@ pub fn check(spec: &VirtualServiceSpec, report: &mut Report) {
 
 struct Rule {
     name: String,
-    /// Name and content of each match.
+    /// The name and content of each match.
     matches: Vec<(String, Value)>,
 }
 

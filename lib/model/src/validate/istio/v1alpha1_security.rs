@@ -1,4 +1,5 @@
-//! Policy, MeshPolicy, ClusterRbacConfig, ServiceRole and ServiceRoleBinding, by the rules of Istio 1.4.
+//! Validation of the legacy v1alpha1 security kinds (Policy, MeshPolicy, ClusterRbacConfig, ServiceRole and
+//! ServiceRoleBinding), following Istio 1.4.
 
 use super::authorization_policy::check_condition;
 use super::request_authentication::check_rule;
@@ -9,9 +10,10 @@ use crate::istio::v1alpha1_security::{
     ServiceRoleBinding, Subject, constrained_label,
 };
 
-/// Proxies get a rule for every way to choose one trigger rule, or none, of each issuer.
+/// Maximum number of trigger rule combinations. Proxies get one rule for each way of choosing at most one trigger rule
+/// per issuer.
 const MAX_TRIGGER_COMBINATIONS: usize = 64;
-/// Constraints that are about the workload and not about a request.
+/// Constraint keys that match the workload rather than the request.
 const WORKLOAD_CONSTRAINTS: [&str; 3] = [
     "destination.name",
     "destination.namespace",

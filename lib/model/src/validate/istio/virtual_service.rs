@@ -1,4 +1,4 @@
-//! VirtualService: hosts, gateways, TLS and TCP routes. HTTP routes are in `http_route`.
+//! VirtualService validation: hosts, gateways, and TLS and TCP routes. HTTP routes are validated in `http_route`.
 
 use serde_json::Value;
 
@@ -9,7 +9,7 @@ use crate::istio::{
 };
 use crate::status::abbreviated;
 
-/// All sidecars.
+/// The reserved gateway name for all sidecars in the mesh.
 const MESH: &str = "mesh";
 
 pub fn check(spec: &VirtualServiceSpec, namespace: &str, report: &mut Report) {
@@ -85,7 +85,8 @@ fn hosts(spec: &VirtualServiceSpec, for_gateway: bool, report: &mut Report) {
     if !all_valid {
         return;
     }
-    // Sorted by their reversed names, the hosts that a wildcard covers follow it, so no other pairs need comparing.
+    // When sorted by reversed name, the hosts that a wildcard covers directly follow it, so no other pairs need
+    // comparing.
     let mut sorted: Vec<usize> = (0..spec.hosts.len()).collect();
     sorted.sort_by_cached_key(|index| {
         let name = &spec.hosts[*index];
@@ -110,9 +111,9 @@ fn hosts(spec: &VirtualServiceSpec, for_gateway: bool, report: &mut Report) {
     }
 }
 
-/// Claims of tokens are known only where requests enter the mesh.
+/// Rejects JWT claim-based routing, which is supported only on gateways.
 fn claims(route: &crate::istio::HttpRoute, path: &str, gateways: &[String], report: &mut Report) {
-    /// Each error repeats the list.
+    /// Limits the list of gateways, because every error repeats it.
     const MAX_LISTED_GATEWAYS: usize = 8;
     for (index, matched) in route.r#match.iter().enumerate() {
         for (field, headers) in [
@@ -210,7 +211,7 @@ fn destinations(route: &[RouteDestination], path: &str, report: &mut Report) {
     }
 }
 
-/// Shares of a route's destinations.
+/// Validates the weights of a route's destinations.
 pub fn weighted(
     weights: impl ExactSizeIterator<Item = i32> + Clone,
     path: &str,

@@ -1,4 +1,4 @@
-//! One driver of devices as the node asks it.
+//! gRPC client for a DRA driver's kubelet plugin.
 
 use crate::plugin_client::{Socket, call_with_timeout};
 use std::path::Path;
@@ -7,17 +7,17 @@ use trireme_proto::dra::v1::dra_plugin_client::DraPluginClient;
 use trireme_proto::dra::v1::{Claim, Claims, Device};
 use trireme_proto::dra::v1beta1::dra_plugin_client::DraPluginClient as OlderClient;
 
-/// How long it gets for a claim: the kubelet's limit.
+/// Timeout for preparing or unpreparing a claim, as in the kubelet.
 const CALL_TIMEOUT: Duration = Duration::from_secs(45);
 
 pub(crate) struct Driver {
     socket: Socket,
-    /// It speaks v1beta1 alone.
+    /// True if the driver serves only v1beta1.
     is_v1beta1: bool,
 }
 
 impl Driver {
-    /// The one that listens there and says that it has these services.
+    /// Creates a client for the driver at `endpoint`, which advertises `services`.
     pub fn at(endpoint: &Path, services: &[String]) -> Result<Driver, String> {
         let has = |name: &str| services.iter().any(|it| it == name);
         let is_v1beta1 = !has("v1.DRAPlugin");

@@ -1,8 +1,8 @@
-//! The node's side of dynamic resource allocation: drivers prepare the devices of a pod's claims before its containers start,
-//! and take them back when the last pod here that has the claim has ended.
+//! Dynamic Resource Allocation (DRA) on the node. Drivers prepare the devices of a pod's ResourceClaims before its
+//! containers start, and unprepare them when the last pod on this node that uses the claim has terminated.
 //!
-//! All that is known of it lies with the pods' other files, from before a driver is asked. Drivers may be asked again for what
-//! they have done, so whoever is not sure asks.
+//! Claim state is checkpointed in the pod directory before a driver is called. Driver calls are idempotent, so they are
+//! repeated whenever the outcome is uncertain.
 
 mod driver;
 mod resource_slices;
@@ -31,12 +31,13 @@ pub(crate) struct DraManager {
     pub claims: Claims,
 }
 
-/// The drivers of this node, and the claims that they are being asked about.
+/// The registered DRA drivers and the per-claim locks.
 #[derive(Default)]
 pub(crate) struct Claims {
-    /// Socket of registration, name and driver, the newest last: during an upgrade two have one name.
+    /// Registration socket, name and client of each driver, newest last. During a driver upgrade, two entries share a
+    /// name.
     drivers: Mutex<Vec<(PathBuf, String, Arc<Driver>)>>,
-    /// By uid.
+    /// Locks by claim UID.
     claim_locks: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>,
 }
 
@@ -66,7 +67,7 @@ impl Claims {
         found.ok_or_else(|| format!("DRA driver {name} is not registered on this node"))
     }
 
-    /// Waits until no other pod is at the claim: one may come while another goes.
+    /// Locks a claim, because one pod may prepare it while another unprepares it.
     async fn lock_claim(&self, uid: &str) -> OwnedMutexGuard<()> {
         let claim_lock = {
             let mut busy = lock(&self.claim_locks);
@@ -77,23 +78,23 @@ impl Claims {
     }
 }
 
-/// A claim that a pod has on this node.
+/// Checkpoint of a ResourceClaim that a pod uses on this node.
 #[derive(Serialize, Deserialize)]
 struct ClaimCheckpoint {
     namespace: String,
     name: String,
     uid: String,
-    /// Those that may have been asked.
+    /// Drivers that may have been called for this claim.
     drivers: BTreeSet<String>,
-    /// What they gave.
+    /// Devices that the drivers prepared.
     devices: Vec<Prepared>,
 }
 
 #[derive(Serialize, Deserialize)]
 struct Prepared {
-    /// The claim's requests that it serves; none stands for all.
+    /// The claim's requests that this device serves. Empty means all.
     requests: Vec<String>,
-    /// Of the Container Device Interface.
+    /// CDI device names.
     names: Vec<String>,
 }
 
@@ -127,7 +128,7 @@ impl ClaimCheckpoint {
     }
 }
 
-/// Has every claim of the pod prepared.
+/// Prepares all ResourceClaims of the pod.
 pub(crate) async fn prepare(
     manager: &DraManager,
     pod: &Pod,
@@ -151,7 +152,7 @@ pub(crate) async fn prepare(
         wanted.push((extended.resource_claim_name.as_str(), true));
     }
     for (name, is_own) in wanted {
-        // Boxed, as most pods have none.
+        // Boxed to keep the future small, since most pods have no claims.
         let done = Box::pin(prepare_one(manager, pod, directory, name, is_own)).await;
         done.map_err(|cause| format!("ResourceClaim {name}: {cause}"))?;
     }
@@ -189,7 +190,8 @@ async fn prepare_one(
             .collect(),
         devices: Vec::new(),
     };
-    // Before anything is noted: a pod whose driver never came can go without it.
+    // Look up the drivers before writing the checkpoint, so that the pod can be deleted even if a driver never
+    // registers.
     let drivers = claim_state
         .drivers
         .iter()
@@ -208,7 +210,7 @@ async fn prepare_one(
     claim_state.save(directory)
 }
 
-/// The devices that a container has of its pod's claims, by their names in the Container Device Interface.
+/// Returns the CDI names of the devices that a container gets from its pod's claims.
 pub(crate) fn devices(
     pod: &Pod,
     container: &Container,
@@ -248,7 +250,7 @@ pub(crate) fn devices(
             .find(|it| it.name == claim);
         let claim_state =
             claim_state.ok_or_else(|| format!("ResourceClaim {claim} is not prepared"))?;
-        // One of several alternatives is `request/alternative`.
+        // A subrequest of a prioritized list is named `request/subrequest`.
         let matches_request =
             |served: &String| served == request || served.split('/').next() == Some(request);
         for device in claim_state.devices {
@@ -263,12 +265,12 @@ pub(crate) fn devices(
     Ok(names)
 }
 
-/// Whether drivers may have prepared something for the pod.
+/// Returns true if drivers may have prepared a claim for the pod.
 pub(crate) fn has_claims(directory: &PodDirectory) -> bool {
     !ClaimCheckpoint::all(directory).is_empty()
 }
 
-/// Gives up the claims of a pod that has ended.
+/// Releases the claims of a terminated pod, unpreparing those that no other pod uses.
 pub(crate) async fn release(manager: &DraManager, directory: &PodDirectory) -> Result<(), String> {
     for claim_state in ClaimCheckpoint::all(directory) {
         let done = Box::pin(release_one(manager, directory, &claim_state)).await;

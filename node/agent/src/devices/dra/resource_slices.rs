@@ -1,4 +1,5 @@
-//! A driver that is gone cannot withdraw what it has offered: its node does, so that no pod is sent to wait for it.
+//! ResourceSlice cleanup. A DRA driver that is gone cannot delete its slices, so the node does, to keep pods from being
+//! scheduled onto its devices.
 
 use super::DraManager;
 use crate::host::checkpoint;
@@ -9,10 +10,11 @@ use trireme_client::{DeleteOptions, Error, ListOptions};
 use trireme_model::kinds::RESOURCE_SLICE;
 use trireme_model::meta;
 
-/// How long a driver may be away, for instance to be upgraded: the kubelet's number.
+/// How long a driver may stay unregistered, for example during an upgrade, before its slices are deleted. Matches the
+/// kubelet.
 const WIPE_DELAY: Duration = Duration::from_secs(30);
 
-/// The drivers that may have slices for this node, also from the time of an earlier agent.
+/// The drivers that may have ResourceSlices for this node. Persisted across agent restarts.
 pub(crate) struct Slices {
     file: PathBuf,
     last_seen: BTreeMap<String, Instant>,
@@ -29,7 +31,7 @@ impl Slices {
         Slices { file, last_seen }
     }
 
-    /// Notes who is here, and deletes the slices of those who have been away for too long.
+    /// Records the registered drivers and deletes the slices of a driver that has been absent for too long.
     pub async fn clean_up(&mut self, manager: &DraManager) {
         let mut changed = false;
         for name in manager.claims.names() {

@@ -1,4 +1,4 @@
-//! What the node's proxy is told of a pod: all that injection gives to a sidecar.
+//! Enrollment files: the per-pod configuration for the node proxy, equivalent to what injection gives a sidecar.
 
 use super::member::Member;
 use k8s_openapi::api::core::v1::ServiceAccountTokenProjection;
@@ -13,11 +13,11 @@ use trireme_model::ambient;
 use trireme_network::intercept::PROXY_MARK;
 
 const CONFIG_FILE: &str = "order.json";
-/// A token for the control plane alone, for half a day: a sidecar's.
+/// Audience of the proxy's token. Like a sidecar's, the token is valid only for the control plane, for 12 hours.
 const TOKEN_AUDIENCE: &str = "istio-ca";
 const TOKEN_SECONDS: i64 = 43_200;
 const API_PORT: u16 = 443;
-/// Where distributions keep the authorities that the public trusts; the proxy looks at the first.
+/// Locations of the system CA bundle on common distributions. The proxy reads the first path.
 const SYSTEM_CA_BUNDLES: [&str; 3] = [
     "etc/ssl/certs/ca-certificates.crt",
     "etc/pki/tls/certs/ca-bundle.crt",
@@ -30,7 +30,7 @@ pub(super) struct ProxyConfig {
     ca_bundle_pem: Arc<str>,
 }
 
-/// The order of a pod as it would be now.
+/// Builds a pod's current proxy configuration.
 pub(super) async fn build_config(member: &Member) -> Result<ProxyConfig, String> {
     let (ambient, pod) = (&member.ambient, &member.pod);
     let projection = ServiceAccountTokenProjection {
@@ -71,9 +71,10 @@ pub(super) async fn build_config(member: &Member) -> Result<ProxyConfig, String>
 }
 
 impl ProxyConfig {
-    /// Token and authorities as they are now; the order itself once, and last, since the proxy begins with it.
+    /// Updates the token and the CA bundle. The configuration file is written only once, and last, because the proxy
+    /// starts serving when it appears.
     ///
-    /// Nothing waits for the disk: no pod's network outlives the machine's power.
+    /// Nothing is fsynced, because no pod network survives a power failure.
     pub fn write(&self, directory: &Path) -> io::Result<()> {
         let root = directory.join("root");
         create_private_dir(&root)?;
@@ -102,7 +103,7 @@ impl ProxyConfig {
     }
 }
 
-/// With those above it, for root alone: tokens, the proxy's socket and its log are below.
+/// Creates a directory and its parents, accessible only to root. They contain tokens and the proxy's socket and log.
 pub(super) fn create_private_dir(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path)
 }

@@ -1,4 +1,4 @@
-//! One pod's way into the mesh and out of it.
+//! The task that enrolls one pod in the ambient mesh and removes it again.
 
 use super::{Ambient, Enrollment, INTERCEPTED, Stage, enrollment, truncate_to_seconds};
 use crate::context::mailbox::PodMessage;
@@ -11,20 +11,21 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 use trireme_network::{Interception, NetworkError};
 
-/// How often token and authorities are looked at; a token has hours left when it is due.
+/// Interval for refreshing the token and the CA bundle. A token still has hours left when it becomes due.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
-/// Pause after a step that failed.
+/// Delay before retrying a failed step.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// How long the proxy gets before the pod's condition says what holds it up.
+/// Time to wait for the proxy before the pod's condition reports the problem.
 const PROXY_READY_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a leaving pod is served after the API says that it is not: until its clients' proxies have heard.
+/// How long a leaving pod is still served after its condition is removed from the API, so that its clients' proxies
+/// receive the change.
 const LEAVE_DELAY: Duration = Duration::from_secs(2);
 
-/// What the pod's worker wants.
+/// The mesh membership that the pod worker requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum DesiredMembership {
     Enrolled,
-    /// Out, but the API still tells clients that it is served.
+    /// The pod should leave, but its condition in the API still tells clients that it is served.
     Withdrawn,
     Removed,
 }
@@ -33,19 +34,19 @@ pub(super) struct Member {
     pub ambient: Arc<Ambient>,
     pub pod: Arc<Pod>,
     pub uid: String,
-    /// Of the enrolment.
+    /// Name of the enrollment.
     pub name: String,
-    /// Whether a container ran when it began.
+    /// True if a container was already running when the enrollment started.
     pub is_running: bool,
     pub ip: String,
     pub network: PathBuf,
-    /// Where the pod's `hosts` and `resolv.conf` are.
+    /// Directory of the pod's `hosts` and `resolv.conf`.
     pub etc: PathBuf,
     pub worker: mpsc::Sender<PodMessage>,
 }
 
 impl Member {
-    /// Until the pod has left.
+    /// Reconciles the pod's membership until the pod has left the mesh.
     pub async fn run(self, mut desired_updates: watch::Receiver<DesiredMembership>) {
         loop {
             let desired = *desired_updates.borrow_and_update();
@@ -87,7 +88,7 @@ impl Member {
         }
     }
 
-    /// Works on the enrolment and its directory, unless it has been released meanwhile.
+    /// Runs `work` on the enrollment and its directory. Fails if the enrollment has been released.
     fn with_enrollment<T>(
         &self,
         work: impl FnOnce(&mut Enrollment, &Path) -> io::Result<T>,
@@ -129,17 +130,17 @@ impl Member {
     }
 
     async fn wake_worker(&self) {
-        // An error means that it has ended with the agent.
+        // Sending fails only if the worker has exited at agent shutdown.
         let _ = self.worker.send(PodMessage::MeshChanged).await;
     }
 
-    /// Also keeps the files of a pod that is served up to date.
+    /// Enrolls the pod. For a pod that is already served, refreshes its files.
     async fn join(&self) -> Result<(), String> {
         if self.with_enrollment(|own, _| Ok(own.stage == Stage::Served))? {
             return self.write_config().await;
         }
-        // New rules reset connections that are open, also the proxy's own with the servers: they come first
-        // unless an application would be cut off meanwhile.
+        // Installing the rules resets open connections, including the proxy's own to the control plane. Install them
+        // first, unless that would cut off a running application until the proxy is ready.
         let joined = async {
             if !self.is_running {
                 self.intercept().await?;
@@ -162,7 +163,7 @@ impl Member {
     }
 
     async fn intercept(&self) -> Result<(), String> {
-        // By this the next agent knows that there may be rules.
+        // The directory tells the next agent that rules may be installed.
         self.with_enrollment(|_, directory| enrollment::create_private_dir(directory))?;
         let rules = Interception {
             by_mark: true,
@@ -184,7 +185,7 @@ impl Member {
     async fn wait_until_served(&self) -> Result<(), String> {
         let mut status = self.ambient.proxy_status.subscribe();
         let served = status.wait_for(|it| it.check_serving(&self.name).is_ok());
-        // Either way the newest word counts.
+        // Return the proxy's latest status whether or not the wait timed out.
         let _ = timeout(PROXY_READY_TIMEOUT, served).await;
         status.borrow().check_serving(&self.name)
     }

@@ -1,18 +1,18 @@
-//! The mesh without sidecars: pods whose connections are led through the node's one proxy.
+//! Ambient mode: redirects the connections of enrolled pods through one proxy per node, without sidecars.
 //!
-//! A pod's worker says what the labels wish; a task for each enrolled pod (`member`) writes the proxy's order (`enrollment`),
-//! puts the rules in, and waits until the proxy serves. `process` keeps the proxy running while there are orders, and
-//! `namespaces` follows which namespaces enrol their pods.
+//! A pod worker derives the desired membership from labels. One task per enrolled pod (`member`) writes the proxy
+//! configuration (`enrollment`), installs the interception rules and waits until the proxy serves the pod. `process`
+//! keeps the proxy running while any pod is configured, and `namespaces` watches which namespaces enroll their pods.
 //!
 //! ```text
-//! mesh/namespaces.json              those with the label, for a start without servers
-//! mesh/pods/<uid>.<number>/         an order and its files; `intercepted` while the pod's rules hold
+//! mesh/namespaces.json              the labelled namespaces, for starting without an API server
+//! mesh/pods/<uid>.<number>/         a pod's proxy configuration; `intercepted` exists while its rules are active
 //! mesh/proxy.{sock,pid,log}
 //! ```
 //!
-//! Invariants: no container of an enrolled pod starts before its rules hold. A running pod gets them when the proxy serves; they
-//! stay while it is away, so that connections are refused and never pass it by. The pod's condition, by which clients
-//! choose mutual TLS, is true only while the rules hold.
+//! Invariants: no container of an enrolled pod starts before its rules are active. A running pod gets its rules once
+//! the proxy serves it. The rules stay while the proxy is down, so that connections fail instead of bypassing it. The
+//! pod condition, which clients use to choose mTLS, is true only while the rules are active.
 
 mod enrollment;
 mod member;
@@ -39,48 +39,48 @@ use tokio_util::sync::CancellationToken;
 use trireme_model::ambient::{self, Candidate};
 use trireme_node_lifecycle::{Instance, PodRuntime, SandboxState, manifest};
 
-/// How long a container's start waits for the proxy before it says why it does not, and is tried again.
+/// How long a container start waits for the proxy before it fails with the cause and is retried.
 const ENROLLMENT_TIMEOUT: Duration = Duration::from_secs(15);
-/// In an order's directory while the pod's rules hold.
+/// Marker file that exists in an enrollment's directory while the pod's rules are active.
 const INTERCEPTED: &str = "intercepted";
 
-/// How far a pod is in the mesh.
+/// The state of a pod's enrollment.
 #[derive(Clone, Debug, PartialEq)]
 enum Stage {
-    /// With what holds it up, when something has for a while.
+    /// The pod is joining. Contains the cause if it has been blocked for a while.
     Joining(Option<String>),
     Served,
-    /// Its rules may still hold, and clients are told not to count on them.
+    /// The rules may still be active, but clients are told not to rely on them.
     Leaving,
 }
 
-/// One stay of one pod's network in the mesh.
+/// One enrollment of a pod's network namespace in the mesh.
 #[derive(Clone, Debug)]
 struct Enrollment {
-    /// Of its order.
+    /// Name of the enrollment's directory.
     name: String,
     stage: Stage,
     since: Timestamp,
 }
 
-/// What the rest of the agent tells and asks.
+/// Ambient mode state shared with the rest of the agent.
 pub(crate) struct Ambient {
     context: Arc<NodeContext>,
     pods: Arc<PodIndex>,
     services: watch::Receiver<Arc<Services>>,
     directory: PathBuf,
-    /// Those that enrol their pods.
+    /// Namespaces that enroll their pods.
     namespaces: watch::Sender<BTreeSet<String>>,
-    /// By pod uid. Orders on disk change only while this is held.
+    /// Enrollments by pod UID. Their files change only while this channel's lock is held.
     enrollments: watch::Sender<BTreeMap<String, Enrollment>>,
-    /// The names of the orders on disk.
+    /// Names of the enrollments that have a proxy configuration on disk.
     configs: watch::Sender<BTreeSet<String>>,
     proxy_status: watch::Sender<process::ProxyStatus>,
-    /// Apart from those in pods' volumes, which their workers renew.
+    /// The proxy's tokens, separate from the projected tokens that pod workers renew.
     tokens: Tokens,
 }
 
-/// A worker's hold on the task of its pod.
+/// A pod worker's handle to the pod's enrollment task.
 pub(crate) struct Membership {
     desired: watch::Sender<DesiredMembership>,
     task: AbortHandle,
@@ -105,19 +105,19 @@ fn candidate(pod: &Pod) -> Candidate<'_> {
     }
 }
 
-/// Whether its namespace enrolled it when it was made, and would still.
+/// Returns true if the pod was enrolled by its namespace at creation and has not opted out.
 fn was_enrolled_at_creation(pod: &Pod) -> bool {
     let annotations = pod.metadata.annotations.as_ref();
     annotations.is_some_and(|all| all.contains_key(ambient::ENROLLED_AT_CREATION))
         && candidate(pod).is_enrolled(true)
 }
 
-/// Whole seconds, as the API keeps them.
+/// Truncates a timestamp to whole seconds, the precision of the API.
 fn truncate_to_seconds(at: Timestamp) -> Timestamp {
     Timestamp::from_second(at.as_second()).unwrap_or(at)
 }
 
-/// The enrolments that an earlier agent left for these pods; what it left for others is removed.
+/// Restores the previous agent's enrollments for known pods and removes all others.
 fn restore_enrollments(
     pods: &Path,
     is_known: impl Fn(&str) -> bool,
@@ -143,7 +143,7 @@ fn restore_enrollments(
 }
 
 impl Ambient {
-    /// Begins with what an earlier agent left.
+    /// Restores the state that the previous agent left on disk.
     pub fn open(
         context: Arc<NodeContext>,
         pods: Arc<PodIndex>,
@@ -175,18 +175,18 @@ impl Ambient {
         }
     }
 
-    /// Whether the labels enrol the pod, as far as this node has heard.
+    /// Returns true if the pod's labels and the cached namespace labels enroll the pod.
     fn should_enroll(&self, pod: &Pod) -> bool {
         let candidate = candidate(pod);
         candidate.is_enrolled(self.namespaces.borrow().contains(candidate.namespace))
     }
 
-    /// Whether the pod may have the proxy's rules.
+    /// Returns true if the pod may have interception rules installed.
     pub fn is_enrolled(&self, uid: &str) -> bool {
         self.enrollments.borrow().contains_key(uid)
     }
 
-    /// What the pod's status says of it.
+    /// Returns the mesh condition for the pod's status.
     pub fn condition(&self, uid: &str) -> Option<PodCondition> {
         let Enrollment { stage, since, .. } = self.enrollments.borrow().get(uid)?.clone();
         let (status, problem) = match stage {
@@ -204,7 +204,7 @@ impl Ambient {
         })
     }
 
-    /// The name of the pod's enrolment, which begins here unless an earlier agent began it.
+    /// Returns the name of the pod's enrollment, creating one unless it was restored from the previous agent.
     fn enroll(&self, uid: &str) -> String {
         let mut name = String::new();
         self.enrollments.send_modify(|all| {
@@ -223,7 +223,7 @@ impl Ambient {
         self.directory.join("pods").join(name)
     }
 
-    /// Has the proxy let go of the pod; the rules end with its network, or are gone already.
+    /// Removes the pod from the proxy. Its rules are already removed, or disappear with its network namespace.
     pub fn release(&self, uid: &str) {
         self.release_if(uid, |_| true);
     }
@@ -243,7 +243,7 @@ impl Ambient {
     }
 }
 
-/// The parts of a pod worker that [`follow_mesh`] reads and updates.
+/// The parts of a pod worker that [`sync_membership`] reads and updates.
 pub(crate) struct WorkerState<'a> {
     pub pod: &'a Arc<Pod>,
     pub uid: &'a str,
@@ -256,7 +256,7 @@ pub(crate) struct WorkerState<'a> {
     pub tasks: &'a mut JoinSet<()>,
 }
 
-/// Has the pod join or leave the mesh, as its labels and its sandbox are now.
+/// Makes the pod join or leave the mesh according to its current labels and sandbox.
 pub(crate) fn sync_membership(ambient: &Arc<Ambient>, worker: WorkerState<'_>) {
     let network = worker.sandbox.and_then(|it| it.netns.as_ref());
     let (SandboxState::Ready { ip }, Some(network)) = (&worker.runtime.sandbox, network) else {
@@ -300,14 +300,14 @@ pub(crate) fn sync_membership(ambient: &Arc<Ambient>, worker: WorkerState<'_>) {
     });
 }
 
-/// Waits until a container of the pod may start: at once unless it is enrolled.
+/// Waits until a container of the pod may start. Returns immediately if the pod is not enrolled.
 pub(crate) async fn wait_until_intercepted(
     ambient: &Ambient,
     pod: &Pod,
     uid: &str,
     attempt: u32,
 ) -> Result<(), String> {
-    // Who has run before is started again without a question to the servers.
+    // Restarts do not query the API server, so only the first attempt checks for a stale namespace cache.
     let may_be_stale = attempt == 0 && was_enrolled_at_creation(pod);
     if !ambient.should_enroll(pod) && !may_be_stale {
         return Ok(());
@@ -343,7 +343,7 @@ pub(crate) async fn wait_until_intercepted(
         })
 }
 
-/// Follows namespaces and keeps the proxy until `shutdown`; the proxy goes on afterwards.
+/// Watches namespaces and supervises the proxy until `shutdown`. The proxy keeps running afterwards.
 pub(crate) async fn run(ambient: Arc<Ambient>, shutdown: CancellationToken) {
     let both = async {
         tokio::join!(

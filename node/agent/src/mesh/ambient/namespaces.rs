@@ -1,4 +1,4 @@
-//! Which namespaces enrol their pods. A node may see these, and no others.
+//! Watches the namespaces that are labelled for ambient mode. A node is authorized to see only these.
 
 use super::{Ambient, enrollment};
 use crate::context::mailbox::PodMessage;
@@ -10,7 +10,7 @@ use trireme_model::ambient::{AMBIENT, LABEL};
 use trireme_model::{kinds, meta};
 
 pub(super) const FILE: &str = "namespaces.json";
-/// Pause after the API could not be asked.
+/// Delay before retrying a failed list.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 fn selector() -> String {
@@ -34,7 +34,7 @@ async fn list(ambient: &Ambient) -> Result<BTreeSet<String>, Error> {
         .collect())
 }
 
-/// Waits for an answer; servers of the first release refuse nodes the question.
+/// Lists the namespaces, retrying until it succeeds. API servers of the first release deny this request to nodes.
 async fn list_with_retry(ambient: &Ambient) -> BTreeSet<String> {
     loop {
         match list(ambient).await {
@@ -45,7 +45,8 @@ async fn list_with_retry(ambient: &Ambient) -> BTreeSet<String> {
     }
 }
 
-/// Of a pod whose namespace this node knows no label of: whether it has one, of which the node is still to hear.
+/// Returns true if the API server has the pod's namespace labelled. Used when the node's cache does not, in case it is
+/// stale.
 pub(super) async fn is_labelled_on_server(ambient: &Ambient, pod: &Pod) -> bool {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     list_with_retry(ambient).await.contains(namespace)
@@ -84,7 +85,7 @@ async fn apply(ambient: &Ambient, names: &BTreeSet<String>) {
     for handle in ambient.pods.all() {
         let namespace = handle.snapshot.borrow().pod.metadata.namespace.clone();
         if namespace.is_some_and(|it| before.contains(&it) != names.contains(&it)) {
-            // An error means that the worker has just ended.
+            // Sending fails only if the worker has just exited.
             let _ = handle.mailbox.send(PodMessage::MeshChanged).await;
         }
     }

@@ -1,5 +1,5 @@
-//! The node's proxy as a process: started with the first order, found again by the next agent, started anew when it
-//! dies. It ends by itself when no order is left.
+//! Supervises the node proxy process: starts it for the first enrolled pod, reconnects to it after an agent restart,
+//! and restarts it when it dies. The proxy exits by itself when no pod is enrolled.
 
 use super::Ambient;
 use crate::images::builtin;
@@ -16,30 +16,30 @@ use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep};
 use trireme_container::Cgroup;
 
-/// Pauses before a proxy that has ended is started again; they double while it does not last.
+/// Initial delay before restarting the proxy. It doubles while the proxy keeps exiting early.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(20);
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
-/// One that has lasted so long starts them over.
+/// The backoff resets once the proxy has run this long.
 const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(10);
-/// How often a new proxy's socket is tried, and for how long.
+/// Poll interval for a new proxy's socket, until `START_TIMEOUT`.
 const SOCKET_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const START_TIMEOUT: Duration = Duration::from_secs(30);
-/// All that it gets of the agent's environment, which a Telemetry's tags could read.
+/// The only environment variables that the proxy inherits, because Telemetry tags can read its environment.
 const INHERITED_ENV: [&str; 2] = ["PROXY_LOG", "LD_LIBRARY_PATH"];
-/// A shim's: many pods depend on it.
+/// The same OOM score adjustment as a shim, because many pods depend on the proxy.
 const OOM_SCORE: &str = "-998";
 
-/// The proxy's last word.
+/// The latest status that the proxy reported.
 #[derive(Debug, Default)]
 pub(super) struct ProxyStatus {
-    /// By the order's name: `true`, or why it is not served.
+    /// By enrollment name: `true` if the pod is served, otherwise the cause.
     pods: BTreeMap<String, Value>,
-    /// Why there is no proxy.
+    /// The reason why the proxy is not running.
     failure: Option<String>,
 }
 
 impl ProxyStatus {
-    /// Whether it serves the order of that name.
+    /// Returns `Ok` if the proxy serves the named enrollment, otherwise the cause.
     pub fn check_serving(&self, name: &str) -> Result<(), String> {
         match self.pods.get(name) {
             Some(Value::Bool(true)) => Ok(()),
@@ -52,12 +52,12 @@ impl ProxyStatus {
     }
 }
 
-/// For ever.
+/// Keeps the proxy running while any pod is enrolled. Never returns.
 pub(super) async fn supervise(ambient: &Ambient) {
     let mut configs = ambient.configs.subscribe();
     let mut backoff = INITIAL_BACKOFF;
     loop {
-        // The sender is the agent's own.
+        // Cannot fail, because `ambient` owns the sender.
         let _ = configs.wait_for(|it| !it.is_empty()).await;
         let started = Instant::now();
         let result = connect_or_start(ambient).await;
@@ -83,15 +83,15 @@ pub(super) async fn supervise(ambient: &Ambient) {
     }
 }
 
-/// Speaks with the proxy that there is, or a new one, until it ends.
+/// Connects to the running proxy, or starts one, and communicates with it until it exits.
 async fn connect_or_start(ambient: &Ambient) -> io::Result<()> {
-    // By way of the open directory: its path may be longer than a socket's address holds.
+    // Go through the directory's file descriptor, because its path may exceed the socket address limit.
     let directory = File::open(&ambient.directory)?;
     let address = format!("/proc/self/fd/{}/proxy.sock", directory.as_raw_fd());
     if let Ok(stream) = UnixStream::connect(&address).await {
         return run_session(ambient, stream).await;
     }
-    // Dropped, it goes on, and the runtime collects its end.
+    // Dropping the child leaves it running, and tokio reaps it when it exits.
     let mut child = start(ambient)?;
     let started = Instant::now();
     loop {
@@ -128,7 +128,8 @@ async fn run_session(ambient: &Ambient, mut stream: UnixStream) -> io::Result<()
     }
 }
 
-/// In a process group and a cgroup of its own, below the node's: the agent's end is not its end, the node's is.
+/// Starts the proxy in its own process group and its own cgroup below the node's. It survives an agent restart, but
+/// stops with the node.
 fn start(ambient: &Ambient) -> io::Result<Child> {
     let directory = &ambient.directory;
     let cgroup = Cgroup::new(format!(
@@ -161,7 +162,7 @@ fn start(ambient: &Ambient) -> io::Result<Child> {
             child.start_kill()?;
             return Err(io::Error::other(error));
         }
-        // Takes a capability that an agent in a container may lack.
+        // Best effort: this needs a capability that a containerized agent may lack.
         let _ = std::fs::write(format!("/proc/{pid}/oom_score_adj"), OOM_SCORE);
     }
     Ok(child)

@@ -1,5 +1,5 @@
-//! The thread that answers for addresses. It is one of its own, so that whatever else keeps the agent busy does not make its
-//! node seem lost.
+//! The L2 announcer: answers ARP requests for load balancer IPs. It runs on a dedicated thread, so that a busy agent
+//! does not make its node appear dead to its peers.
 
 use super::derive::Assignment;
 use super::message::{Kind, MAX_ADDRESSES, MAX_MESSAGE_BYTES, Message};
@@ -16,25 +16,25 @@ use tokio::sync::{mpsc, watch};
 use trireme_network::arp::{ArpSocket, MacAddress, Packet};
 use trireme_node_lifecycle::l2_election::{Effect, Election, POLL_INTERVAL_MS};
 
-/// Questions whose answers still count: as many rounds as a neighbour may take for one.
+/// Number of recent queries whose replies are accepted, which is how many rounds a peer may take to reply.
 const MAX_PENDING_NONCES: usize = 4;
-/// Messages and packets taken in at once, so that a flood does not keep what is due from being done.
+/// Limit on reads from one socket per iteration, so that a flood cannot starve the timers.
 const MAX_READS_PER_ITERATION: usize = 256;
-/// Sockets that could not be opened are tried again this often.
+/// Interval for retrying sockets that failed to open.
 const REOPEN_INTERVAL_MS: u64 = 1_000;
 
 pub(super) type Assignments = Arc<BTreeMap<Ipv4Addr, Assignment>>;
 
-/// What people are told.
+/// An announcer event, reported as a Kubernetes event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum AnnouncerEvent {
     Started(Ipv4Addr),
-    /// Another machine has the address.
+    /// Another host on the network uses the address.
     Conflict(Ipv4Addr, MacAddress),
 }
 
 pub(super) struct Announcer {
-    /// Where this node asks and is asked.
+    /// The UDP address on which this node exchanges election messages with its peers.
     pub address: SocketAddr,
     pub assignments: watch::Receiver<Assignments>,
     pub events: mpsc::Sender<AnnouncerEvent>,
@@ -47,14 +47,14 @@ struct State {
     links: BTreeMap<u32, ArpSocket>,
     peer_socket: Option<UdpSocket>,
     reopen_ms: u64,
-    /// Draws the questions' numbers, which nobody can foresee.
+    /// Generates unpredictable query nonces.
     nonce_hasher: RandomState,
     query_count: u64,
     nonces: VecDeque<u64>,
 }
 
 impl Announcer {
-    /// Works until nobody gives orders any more.
+    /// Runs until the sender of the assignments is dropped.
     pub fn run(mut self, runtime: &Handle) {
         let mut state = State {
             assignments: Assignments::default(),
@@ -70,7 +70,7 @@ impl Announcer {
         let mut next_ms = 0;
         loop {
             let changed = match state.assignments.is_empty() {
-                // Nothing to do until there is.
+                // Sleep until an address is assigned.
                 true => runtime.block_on(self.assignments.changed()).map(|()| true),
                 false => self.assignments.has_changed(),
             };
@@ -107,13 +107,13 @@ impl Announcer {
         state.assignments = assignments;
         state.reopen_ms = now_ms;
         if state.assignments.is_empty() {
-            // Whoever asks hears at once that nobody is there.
+            // Close the socket, so that peers learn immediately that this node is not announcing.
             state.peer_socket = None;
             state.links.clear();
         }
     }
 
-    /// `by` is who made it necessary, where that is somebody.
+    /// Executes an election effect. `by` is the MAC address of the host whose packet caused it, if any.
     fn execute(&self, state: &mut State, effect: Effect, by: Option<MacAddress>) {
         let event = match effect {
             Effect::Probe {
@@ -186,11 +186,11 @@ impl Announcer {
 
 impl State {
     fn now_ms(&self) -> u64 {
-        // 64 bits of milliseconds outlast every machine.
+        // Milliseconds since the start cannot overflow 64 bits.
         self.started.elapsed().as_millis() as u64
     }
 
-    /// Opens what is not open yet, or has failed.
+    /// Opens the sockets that are missing or have failed.
     fn open(&mut self, address: SocketAddr) {
         let now_ms = self.now_ms();
         if now_ms < self.reopen_ms {
@@ -228,7 +228,7 @@ impl State {
         }
     }
 
-    /// Whether the node answers for the address, and can.
+    /// Returns true if this node holds the address and has an open link to announce it on.
     fn serves(&self, address: IpAddr) -> bool {
         let IpAddr::V4(ipv4) = address else {
             return false;
@@ -238,7 +238,7 @@ impl State {
         self.election.holds(address) && links.any(|link| self.links.contains_key(link))
     }
 
-    /// Asks every node that comes before this one at some address, all of them in few words.
+    /// Queries every node that outranks this one for some address, batching the addresses per node.
     fn query_peers(&mut self) {
         let mut queries: BTreeMap<SocketAddr, Vec<(IpAddr, bool)>> = BTreeMap::new();
         for (address, assignment) in self.assignments.iter() {
@@ -268,7 +268,7 @@ impl State {
         if let Some(socket) = &self.peer_socket
             && let Err(error) = socket.send_to(&message.encode(), to)
         {
-            // It is sent again in a moment, and silence is noticed.
+            // The next round sends it again, and the election detects a silent peer.
             tracing::debug!(%to, %error, "failed to send an L2 election message");
         }
     }
@@ -312,7 +312,7 @@ impl State {
         effects
     }
 
-    /// Sleeps until something comes in, for so long at most.
+    /// Blocks until a socket is readable or the timeout expires.
     fn wait(&self, timeout_ms: u64) {
         let arp = self.links.values().map(AsFd::as_fd);
         let udp = self.peer_socket.iter().map(AsFd::as_fd);
@@ -321,13 +321,13 @@ impl State {
             .map(|socket| PollFd::new(socket, PollFlags::POLLIN))
             .collect();
         let timeout = PollTimeout::from(u16::try_from(timeout_ms).unwrap_or(u16::MAX));
-        // An error is a signal's interruption: whatever is there is read anyway.
+        // An error means that a signal interrupted the poll. The sockets are read either way.
         let _ = poll(&mut all, timeout);
     }
 
-    /// The next message, and who sent it; `None` in its place where it means nothing.
+    /// Receives the next datagram and its sender. The message is `None` if it is malformed.
     fn next_message(&mut self) -> Option<(Option<Message>, SocketAddr)> {
-        // One byte more than any message has, so that a longer one is not cut into one.
+        // One byte more than the largest message, so that a truncated oversized datagram cannot parse as valid.
         let mut buffer = [0; MAX_MESSAGE_BYTES + 1];
         match self.peer_socket.as_ref()?.recv_from(&mut buffer) {
             Ok((length, from)) => Some((Message::decode(&buffer[..length]), from)),
@@ -344,7 +344,7 @@ impl State {
         match self.links.get(&link)?.receive() {
             Ok(packet) => packet,
             Err(error) => {
-                // Opened again in a moment, if the link is there.
+                // The socket is reopened shortly if the link still exists.
                 tracing::debug!(link, %error, "failed to receive an ARP packet");
                 self.links.remove(&link);
                 None
@@ -377,18 +377,18 @@ impl State {
         let rank = self.election.rank(address).unwrap_or_default();
         match packet.rank() {
             Some(other) => {
-                // Two nodes that take each other for the same rank are told apart all the same.
+                // The MAC address breaks the tie if both nodes claim the same rank.
                 let comes_first = (other, packet.sender_hardware) < (rank, own);
                 let effect = self.election.on_announcement(address, comes_first, now_ms);
                 effect.into_iter().collect()
             }
-            // The second half of an announcement, which bears no rank.
+            // The ARP reply of a gratuitous announcement, which carries no rank.
             None if packet.is_announcement() && !packet.is_request() => Vec::new(),
             None => self.election.on_foreign_claim(address, now_ms),
         }
     }
 
-    /// Says something on each link where the address is announced.
+    /// Sends packets on every link where the address is announced.
     fn broadcast(
         &self,
         address: IpAddr,

@@ -1,4 +1,4 @@
-//! Which nodes have to do with an address of a load balancer, and in which order.
+//! Computes which nodes can announce each load balancer IP, and their ranks.
 
 use crate::network::services::{Services, hosts};
 use serde_json::Value;
@@ -9,24 +9,24 @@ use trireme_model::metallb::{self, IpAddressPool, L2Advertisement};
 use trireme_network::Address;
 use trireme_node_lifecycle::l2_election::RANKS;
 
-/// On a node that is not to answer for Services.
+/// Node label that excludes a node from announcing load balancer IPs.
 const EXCLUDED_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
-/// Where an agent listens that does not say it.
+/// The default port for a node whose status has no kubelet endpoint.
 const AGENT_PORT: u16 = 10250;
 
-/// A node that may answer for addresses.
+/// A node that is eligible to announce load balancer IPs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Candidate {
-    /// Where its agent is asked.
+    /// The address at which the node's agent receives election messages.
     pub address: SocketAddr,
     pub labels: BTreeMap<String, String>,
 }
 
-/// By name.
+/// Candidates by node name.
 pub(crate) type Candidates = BTreeMap<String, Candidate>;
 
 impl Candidate {
-    /// `None` for a node that is not ready or not meant to.
+    /// Parses a Node object. Returns `None` if the node is not ready or is excluded.
     pub fn read(node: &Value) -> Option<Candidate> {
         let status = &node["status"];
         let condition = |name: &str| {
@@ -56,40 +56,40 @@ impl Candidate {
     }
 }
 
-/// What the operator has said.
+/// The MetalLB configuration: IPAddressPools and L2Advertisements.
 #[derive(Clone, Debug, Default)]
 pub(super) struct L2Config {
     pub pools: BTreeMap<String, IpAddressPool>,
     pub advertisements: BTreeMap<String, L2Advertisement>,
 }
 
-/// This node's links.
+/// This node's network interfaces.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Links {
-    /// By the address that is a neighbour there.
+    /// Interface index by on-link address.
     pub on_link: BTreeMap<Ipv4Addr, u32>,
     pub named: BTreeMap<String, u32>,
 }
 
-/// An address that this node answers for, or stands by for.
+/// An address that this node announces or is a standby for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Assignment {
     pub rank: u8,
-    /// The nodes that come before this one.
+    /// The nodes that outrank this one.
     pub predecessors: Vec<SocketAddr>,
-    /// Where the address is announced.
+    /// The interfaces on which the address is announced.
     pub links: Vec<u32>,
 }
 
-/// The Service that has an address.
+/// The Service that owns a load balancer IP.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Owner {
     pub key: (String, String),
-    /// Connections from outside may not leave the node that they come in at.
+    /// True for `externalTrafficPolicy: Local`.
     local: bool,
 }
 
-/// All addresses out of pools, with their Services.
+/// Returns all load balancer IPs allocated from pools, with their Services.
 pub(super) fn owners(services: &Services) -> BTreeMap<Ipv4Addr, Owner> {
     let mut owners = BTreeMap::new();
     for (key, service) in &services.services {
@@ -154,8 +154,8 @@ pub(super) fn assignments(
     owners.iter().filter_map(assignment).collect()
 }
 
-/// Who may announce an address, and on which of this node's links: `None` for the one where its network is. `None` as a
-/// whole where this node may not.
+/// Returns a predicate for the nodes that may announce an address, and this node's interfaces for it. The interfaces
+/// are `None` if the one on the address's subnet is used. Returns `None` if this node may not announce the address.
 fn announcers<'a>(
     address: Ipv4Addr,
     config: &'a L2Config,
@@ -185,7 +185,7 @@ fn announcers<'a>(
             .collect();
         interfaces.into_iter().collect::<Vec<u32>>()
     });
-    // None of the interfaces is there.
+    // None of the configured interfaces exists on this node.
     if interfaces.as_ref().is_some_and(Vec::is_empty) {
         return None;
     }
@@ -195,10 +195,10 @@ fn announcers<'a>(
     Some((allowed, interfaces))
 }
 
-/// A node's lot for an address: the same on every node, and another one for each address, so that addresses spread. Who comes
-/// or goes changes nobody else's order.
+/// Returns a node's rendezvous hash for an address. Every node computes the same value, and it differs per address,
+/// which spreads the addresses. Adding or removing a node does not reorder the others.
 fn rendezvous_hash(node: &str, address: Ipv4Addr) -> u64 {
-    // FNV-1a, and the finisher of splitmix64, which makes every bit depend on all of them.
+    // FNV-1a followed by the splitmix64 finalizer, which mixes all bits.
     let bytes = node.bytes().chain(address.octets());
     let hash = bytes.fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3)

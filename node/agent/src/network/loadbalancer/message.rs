@@ -1,16 +1,16 @@
-//! What nodes ask each other: which of these addresses do you answer for?
+//! Wire format of L2 election messages, with which nodes query each other for the addresses that they announce.
 //!
-//! A question has a number that only its addressee can repeat, so nobody who does not see it can answer in a node's place.
-//! Addresses are written as IPv6 has them, IPv4's as mapped ones.
+//! A reply must echo the query's random nonce, so an off-path host cannot forge one. Addresses are encoded as IPv6, and
+//! IPv4 addresses as IPv4-mapped.
 
 use std::net::{IpAddr, Ipv6Addr};
 
-/// Addresses in one datagram, so that it never has to be cut.
+/// Limit on addresses per datagram, which avoids IP fragmentation.
 pub(super) const MAX_ADDRESSES: usize = 64;
-/// The largest datagram that means something.
+/// Size of the largest valid datagram.
 pub(super) const MAX_MESSAGE_BYTES: usize = HEADER_BYTES + MAX_ADDRESSES * ENTRY_BYTES;
 
-/// Whose this is, and the form's version.
+/// Protocol identifier and format version.
 const MAGIC: [u8; 4] = *b"TRI\x01";
 const HEADER_BYTES: usize = 13;
 const ENTRY_BYTES: usize = 17;
@@ -24,9 +24,9 @@ pub(super) enum Kind {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Message {
     pub kind: Kind,
-    /// An answer has its question's.
+    /// The query's nonce, which the reply echoes.
     pub nonce: u64,
-    /// Each with whether the sender answers for it.
+    /// Each address, with a flag that is true if the sender announces it.
     pub addresses: Vec<(IpAddr, bool)>,
 }
 

@@ -1,4 +1,5 @@
-//! Addresses of load balancers that are this node's turn to answer for: who is to do so, and the thread that does it.
+//! L2 announcement of load balancer IPs, compatible with MetalLB: computes this node's assignments and runs the
+//! announcer thread.
 
 mod announcer;
 mod derive;
@@ -23,16 +24,17 @@ use trireme_model::{kinds, meta};
 use trireme_network::{NetworkError, segment};
 use trireme_node_lifecycle::EventType;
 
-/// How long changes are gathered: a list of services comes as one.
+/// Debounce delay, so that a list of Services is processed as one change.
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(20);
-/// This machine's links are looked at this often: they come and go without a word.
+/// Interval for polling the host's interfaces, whose changes are not watched.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
-/// Pause between questions whether the API knows of pools.
+/// Interval for retrying until the API server serves the MetalLB resources.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// News that wait to be told: more than an outage of the API brings up at a node with all addresses of a pool.
+/// Capacity of the announcer's event queue. It exceeds what a node with every address of a pool produces during an API
+/// server outage.
 const EVENT_QUEUE_CAPACITY: usize = 256;
 
-/// Takes note of a change of a node; true if that matters here.
+/// Applies a Node change to the candidates. Returns true if they changed.
 pub(crate) fn apply_node_change(candidates: &mut Candidates, change: &Change) -> bool {
     match change {
         Change::Upsert(node) => {
@@ -49,7 +51,7 @@ pub(crate) fn apply_node_change(candidates: &mut Candidates, change: &Change) ->
     }
 }
 
-/// Takes note of a pool or an advertisement; true if it can be read.
+/// Applies a change of an IPAddressPool or L2Advertisement. Returns true if the map was updated.
 fn apply_change<T: Typed>(all: &mut BTreeMap<String, T>, change: Change) -> bool {
     let key = |object: &Value| format!("{}/{}", meta::namespace(object), meta::name(object));
     match change {
@@ -71,7 +73,7 @@ fn apply_change<T: Typed>(all: &mut BTreeMap<String, T>, change: Change) -> bool
     }
 }
 
-/// Waits for an API that knows of pools: where a server of an older release answers, there are none.
+/// Waits until the API server serves L2Advertisements. Servers of older releases do not.
 async fn wait_until_served(network: &NodeNetwork) {
     let options = ListOptions::default();
     while let Err(error) = network
@@ -85,7 +87,7 @@ async fn wait_until_served(network: &NodeNetwork) {
     }
 }
 
-/// What was asked of this machine's links, and the answer.
+/// The most recent query of the host's interfaces, and its result.
 #[derive(Clone, Default)]
 struct LinkCache {
     addresses: BTreeSet<Ipv4Addr>,
@@ -95,7 +97,7 @@ struct LinkCache {
 }
 
 impl LinkCache {
-    /// Looks again where something else is asked, or the answer is old.
+    /// Queries the interfaces again if the arguments changed or the result is stale.
     async fn refresh(
         &mut self,
         addresses: BTreeSet<Ipv4Addr>,
@@ -124,13 +126,13 @@ impl LinkCache {
     }
 }
 
-/// Keeps the announcer told of what is this node's turn, until `shutdown`.
+/// Keeps the announcer's assignments up to date until `shutdown`.
 pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) {
     tokio::select! {
         () = wait_until_served(&network) => {}
         () = shutdown.cancelled() => return,
     }
-    // Pools are of IPv4, and so is what nodes say to each other about them.
+    // Address pools and the election protocol support only IPv4.
     let mut own = [network.context.config.internal_ip]
         .into_iter()
         .chain(network.context.config.second_ip);
@@ -174,7 +176,7 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
                 Ok(()) => true,
                 Err(_) => break,
             },
-            // The sender is the agent's own, which outlives this.
+            // Cannot fail, because `network` owns the sender.
             _ = candidates.changed() => true,
             change = pools.recv() => match change {
                 Some(change) => apply_change(&mut l2_config.pools, change),
@@ -191,7 +193,7 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
             () = tokio::time::sleep_until(due) => {
                 due = Instant::now() + RESYNC_INTERVAL;
                 let view = services.borrow_and_update().clone();
-                // Half a list would take away addresses that are answered for.
+                // An incomplete list would withdraw addresses that are being announced.
                 if view.is_synced() {
                     owned = owners(&view);
                     let nodes = candidates.borrow_and_update().clone();
@@ -217,7 +219,7 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
             due = due.min(Instant::now() + DEBOUNCE_DELAY);
         }
     }
-    // Without orders the thread ends.
+    // Dropping the sender stops the thread.
     drop(sender);
     let ended = tokio::task::spawn_blocking(move || thread.join()).await;
     if !matches!(ended, Ok(Ok(()))) {
@@ -225,7 +227,8 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
     }
 }
 
-/// What has to be known of this machine's links: nothing where no Service has an address out of a pool.
+/// Returns the addresses and interface names to look up on the host. Both are empty if no Service has an address from a
+/// pool.
 fn link_query(
     owned: &BTreeMap<Ipv4Addr, Owner>,
     nodes: &Candidates,
@@ -246,7 +249,7 @@ fn link_query(
     )
 }
 
-/// Leaves word in the events of the Service that has the address.
+/// Records an announcer event on the Service that owns the address.
 fn record_event(network: &NodeNetwork, owned: &BTreeMap<Ipv4Addr, Owner>, event: AnnouncerEvent) {
     let (AnnouncerEvent::Started(address) | AnnouncerEvent::Conflict(address, _)) = event;
     let services = network.services.borrow().clone();

@@ -1,4 +1,4 @@
-//! From policies, namespaces and pods to the rules for this node's pods.
+//! Compiles NetworkPolicies, namespaces and pods into the packet rules for this node's pods.
 
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,33 +9,33 @@ use trireme_network::{Address, Addresses, Cidr, Policies, Protocol};
 
 pub(super) type Labels = BTreeMap<String, String>;
 
-/// A pod as far as policies go: one with a network of its own.
+/// The fields of a pod that NetworkPolicies use. `hostNetwork` pods are excluded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Subject {
     namespace: String,
     labels: Labels,
     addresses: Addresses,
-    /// Its containers' ports that have names.
+    /// The named container ports.
     ports: Vec<(String, Protocol, u16)>,
 }
 
-/// What the API has, and this node.
+/// The input for computing rules: API objects and this node's pods.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ClusterState {
-    /// By namespace and name.
+    /// Policies by namespace and name.
     pub policies: BTreeMap<(String, String), ParsedPolicy>,
     pub namespaces: BTreeMap<String, Labels>,
     /// This node's pods, by uid.
     pub local: BTreeMap<String, Subject>,
-    /// All that the API has addresses of, by uid.
+    /// All pods that have an IP address in the API, by UID.
     pub all: BTreeMap<String, Subject>,
 }
 
-/// What a policy asks for.
+/// A parsed NetworkPolicy.
 #[derive(Clone, Debug)]
 pub(super) struct ParsedPolicy {
     pods: LabelSelector,
-    /// `None`: it is not for this direction.
+    /// `None` if the policy does not apply to this direction.
     ingress: Option<Vec<Rule>>,
     egress: Option<Vec<Rule>>,
     /// See [`kinds::policy_references_pods`].
@@ -44,20 +44,20 @@ pub(super) struct ParsedPolicy {
 
 #[derive(Clone, Debug)]
 struct Rule {
-    /// None: everybody.
+    /// Empty means all peers.
     peers: Vec<Peer>,
-    /// `None`: all.
+    /// `None` means all ports.
     ports: Option<Vec<Port>>,
 }
 
 #[derive(Clone, Debug)]
 enum Peer {
     Pods {
-        /// `None`: of the policy's own namespace.
+        /// `None` means the policy's own namespace.
         namespaces: Option<LabelSelector>,
         pods: LabelSelector,
     },
-    /// A range of either family, and parts of it that are not meant.
+    /// An `ipBlock`: a CIDR of either IP family and its exceptions.
     Block { range: String, except: Vec<String> },
 }
 
@@ -88,7 +88,7 @@ pub(super) fn labels(object: &Value) -> Labels {
 }
 
 impl Subject {
-    /// A pod at its addresses; none where these are the node's.
+    /// Builds the subject for a pod with these addresses. Returns `None` for a `hostNetwork` pod.
     pub fn at(addresses: Addresses, pod: &Value) -> Option<Subject> {
         let spec = &pod["spec"];
         if spec["hostNetwork"] == true {
@@ -111,7 +111,8 @@ impl Subject {
         })
     }
 
-    /// A pod where the API says that it is; none that has ended, whose address may be another's.
+    /// Builds the subject from the IPs in a pod's status. Returns `None` for a terminated pod, whose IP may have been
+    /// reused.
     pub fn read(pod: &Value) -> Option<Subject> {
         let status = &pod["status"];
         let is_terminated = matches!(text(&status["phase"]), "Succeeded" | "Failed");
@@ -205,8 +206,8 @@ impl Port {
     }
 }
 
-/// The rules for the node's own pods: of the policies of their namespaces, whether these are for one of them or not, so that
-/// pods come and go without new rules. Each family has its own.
+/// Computes the rules of one IP family for this node's pods. They cover all policies in those pods' namespaces, even
+/// policies that select no local pod, so that adding or removing a pod needs no new rules.
 pub(super) fn rules<A: Address>(cluster: &ClusterState) -> Policies<A> {
     let elsewhere = cluster
         .all
@@ -263,7 +264,7 @@ pub(super) fn rules<A: Address>(cluster: &ClusterState) -> Policies<A> {
     }
 }
 
-/// Numbers for whom rules mean, the same for all that mean the same.
+/// Assigns an index to each distinct peer group and named port, so that equal ones share a set.
 struct SetInterner<'a> {
     cluster: &'a ClusterState,
     pods: Vec<&'a Subject>,
@@ -273,12 +274,12 @@ struct SetInterner<'a> {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Group<'a> {
-    /// One by name, or those that are selected.
+    /// A single namespace by name (`Ok`) or a namespace selector (`Err`).
     namespaces: Result<&'a str, &'a LabelSelector>,
     pods: &'a LabelSelector,
 }
 
-/// The place of a thing in a list, which it is added to if it is new.
+/// Returns the index of an item in a list, appending the item if it is new.
 fn intern<T: PartialEq>(list: &mut Vec<T>, item: T) -> usize {
     let found = list.iter().position(|one| *one == item);
     found.unwrap_or_else(|| {
@@ -293,7 +294,7 @@ impl<'a> SetInterner<'a> {
         for peer in &rule.peers {
             match peer {
                 Peer::Block { range, except } => {
-                    // One of the other family is none that this one's packets come from.
+                    // Skip a CIDR of the other IP family, which cannot match these packets.
                     let range: Option<Cidr<A>> = range.parse().ok();
                     peers.blocks.extend(range.map(|range| Block {
                         range,

@@ -1,6 +1,6 @@
-//! Network policies: what there is of them, and the kernel's rules for this node's pods.
+//! NetworkPolicy enforcement: watches the policies and programs the kernel rules for this node's pods.
 //!
-//! Other nodes' pods and namespaces are followed only while a policy means pods by their labels or ports.
+//! Pods on other nodes and namespaces are watched only while a policy selects peers by label or uses named ports.
 
 mod derive;
 
@@ -23,35 +23,36 @@ use trireme_model::{kinds, meta};
 use trireme_network::{Address, Addresses, NetworkError, PolicyRules};
 use trireme_node_lifecycle::SandboxState;
 
-/// How long changes elsewhere are gathered at least; pods of this node do not wait for others.
+/// Minimum debounce delay for API changes. Changes of local pods are applied immediately.
 const MIN_DEBOUNCE_DELAY: Duration = Duration::from_millis(10);
-/// And this many times as long as the last round took, so that a large cluster costs a fifth of a processor at most.
+/// The debounce delay is at least this multiple of the last sync's duration, which limits the cost to 20% of a CPU in a
+/// large cluster.
 const DEBOUNCE_FACTOR: u32 = 4;
-/// Pause after the API could not be asked, or the kernel refused the rules.
+/// Delay before retrying a failed API request or kernel update.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Rules are looked for this often even if nothing changed: somebody may have removed them.
+/// Interval for checking that the rules still exist, since another process may remove them.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
-/// How long a new pod waits for the rules that are for it.
+/// How long a new pod waits for its policy rules to be applied.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
-/// What stands for every change, also those to come.
+/// A generation that covers all past and future changes.
 const ALL_GENERATIONS: u64 = u64::MAX;
 
-/// This node's pods by uid, and how often that changed.
+/// This node's pods by UID, and a generation that counts their changes.
 #[derive(Clone, Debug, Default)]
 struct LocalPods {
     pods: BTreeMap<String, Subject>,
     generation: u64,
 }
 
-/// What the rest of the agent tells and asks.
+/// NetworkPolicy state shared with the pod workers.
 pub(crate) struct Policies {
     local_pods: watch::Sender<LocalPods>,
-    /// The last of the changes that the kernel's rules contain.
+    /// The latest generation of local pods that the kernel rules include.
     applied_generation: watch::Sender<u64>,
 }
 
 impl Policies {
-    /// Begins with the pods that an earlier agent left, so that the first rules have them all.
+    /// Starts with the pods of the previous agent, so that the first rule sync includes them.
     pub fn new(records: &[Record]) -> Policies {
         let mut pods = BTreeMap::new();
         for (uid, kept) in records {
@@ -73,7 +74,8 @@ impl Policies {
         }
     }
 
-    /// Takes note of a pod at its addresses, or that it has none; answers what [`Policies::in_force`] is to be asked for.
+    /// Records a pod with its addresses, or removes it. Returns the generation to pass to
+    /// [`Policies::wait_until_applied`].
     pub fn set_pod(&self, uid: &str, at: Option<(&Pod, Addresses)>) -> u64 {
         let new = at.and_then(|(pod, addresses)| subject(pod, addresses));
         self.local_pods.send_if_modified(|local| {
@@ -90,7 +92,7 @@ impl Policies {
         self.local_pods.borrow().generation
     }
 
-    /// Waits until the kernel judges by what was known at that change.
+    /// Waits until the kernel rules include this generation.
     pub async fn wait_until_applied(&self, change: u64) -> Result<(), String> {
         let mut now = self.applied_generation.subscribe();
         let reached = now.wait_for(|now| *now >= change);
@@ -105,7 +107,7 @@ fn subject(pod: &Pod, addresses: Addresses) -> Option<Subject> {
     Subject::at(addresses, &pod.write().ok()?)
 }
 
-/// Whom policies mean: all pods and namespaces.
+/// Watches of all pods and namespaces, which policies may select as peers.
 struct PeerWatches {
     _informers: [Informer; 2],
     pods: mpsc::Receiver<Change>,
@@ -133,7 +135,7 @@ impl PeerWatches {
         }
     }
 
-    /// What happens to them; nothing ever where nobody follows.
+    /// Returns the next pod or namespace change. Never completes while the watches are stopped.
     async fn next(peers: &mut Option<PeerWatches>) -> Option<PeerChange> {
         let Some(peers) = peers else {
             return std::future::pending().await;
@@ -151,18 +153,18 @@ struct State {
     listed: bool,
     peers: Option<PeerWatches>,
     rules: PolicyRules,
-    /// From the first pod on that has it.
+    /// Created when the first local pod has an IPv6 address.
     ipv6_rules: Option<PolicyRules<Ipv6Addr>>,
 }
 
 impl State {
-    /// Whether all is known that the rules rest on.
+    /// Returns true if all watches that the rules depend on have synced.
     fn is_synced(&self) -> bool {
         let peers = self.peers.as_ref();
         self.listed && peers.is_none_or(|it| it.pods_listed && it.namespaces_listed)
     }
 
-    /// True if rules may follow from the change.
+    /// Applies a NetworkPolicy change. Returns true if the rules may need an update.
     fn apply_policy_change(&mut self, change: Change, client: &Client) -> bool {
         let key = |policy: &Value| {
             let (namespace, name) = (meta::namespace(policy), meta::name(policy));
@@ -198,7 +200,7 @@ impl State {
         true
     }
 
-    /// Makes the kernel's rules those for the pods given, or looks whether they are still there.
+    /// Syncs the kernel rules for the given local pods. With `None`, only restores rules that were removed.
     fn sync_rules(&mut self, local: Option<BTreeMap<String, Subject>>) -> Result<(), NetworkError> {
         let Some(local) = local else {
             restore_if_removed(&mut self.rules)?;
@@ -249,8 +251,8 @@ impl State {
     }
 }
 
-/// Waits for an API that knows the kind. Where a server of the first release answers, no pod has to wait for rules, and
-/// those that there are stay.
+/// Waits until the API server serves NetworkPolicies. Servers of the first release do not; pods then start without
+/// waiting, and existing rules stay.
 async fn wait_until_served(network: &NodeNetwork) {
     let options = ListOptions::default();
     loop {
@@ -274,7 +276,7 @@ async fn wait_until_served(network: &NodeNetwork) {
     network.policies.applied_generation.send_replace(0);
 }
 
-/// Follows policies and whom they mean, and keeps the kernel's rules, until `shutdown`.
+/// Watches NetworkPolicies and their peers, and syncs the kernel rules, until `shutdown`.
 pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) {
     tokio::select! {
         () = wait_until_served(&network) => {}
@@ -289,7 +291,7 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
     let mut local = network.policies.local_pods.subscribe();
     let mut state = State::default();
     let mut debounce = MIN_DEBOUNCE_DELAY;
-    // When rules are to be made, if they are.
+    // Time of the next pending sync, if any.
     let mut due: Option<Instant> = None;
     let mut resync_at = Instant::now() + RESYNC_INTERVAL;
     loop {
@@ -302,7 +304,7 @@ pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) 
                 Some(peer_change) => state.apply_peer_change(peer_change),
                 None => return,
             },
-            // The sender is the agent's own, which outlives this.
+            // Cannot fail, because `network` owns the sender.
             _ = local.changed() => {
                 due = Some(Instant::now());
                 false
@@ -367,7 +369,7 @@ fn restore_if_removed<A: Address>(rules: &mut PolicyRules<A>) -> Result<(), Netw
     Ok(())
 }
 
-/// [`State::sync_rules`], which takes its time.
+/// Runs [`State::sync_rules`] on a blocking thread.
 async fn sync_rules(
     mut state: State,
     local: Option<BTreeMap<String, Subject>>,

@@ -1,4 +1,4 @@
-//! What follows from the services: rules, names, variables, ports.
+//! Derives proxy rules, DNS records and environment variables from Services.
 
 use super::topology::{NodeTopology, SelectedEndpoints, select_endpoints};
 use super::{Key, Services};
@@ -17,7 +17,7 @@ pub(super) fn port_number(value: Option<i32>) -> Option<u16> {
         .filter(|port| *port > 0)
 }
 
-/// Its own addresses: of one family, or all.
+/// Returns the Service's cluster IPs that parse as `T`: one IP family, or both for `IpAddr`.
 fn addresses<T: FromStr + PartialEq>(service: &Service) -> Vec<T> {
     let spec = service.spec.as_ref();
     let mut found: Vec<T> = Vec::new();
@@ -41,13 +41,13 @@ pub(super) fn is_headless(service: &Service) -> bool {
         .is_some_and(|ip| ip == "None")
 }
 
-/// Whether another proxy leads connections to it. It has its name and its variables all the same.
+/// Returns true if another service proxy handles the Service. It still gets DNS records and environment variables.
 pub(super) fn has_other_proxy(service: &Service) -> bool {
     let labels = service.metadata.labels.as_ref();
     labels.is_some_and(|it| it.contains_key("service.kubernetes.io/service-proxy-name"))
 }
 
-/// `timeoutSeconds` where a service does not say it.
+/// The default session affinity `timeoutSeconds`.
 const DEFAULT_AFFINITY_SECONDS: u32 = 10_800;
 
 fn affinity(spec: &ServiceSpec) -> Affinity {
@@ -62,7 +62,7 @@ fn affinity(spec: &ServiceSpec) -> Affinity {
     }
 }
 
-/// The kernel's rules for a service, if it has addresses of their family.
+/// Returns a Service's proxy rules for one IP family, or none if it has no cluster IP in that family.
 pub(super) fn rules_of<A: Address>(
     services: &Services,
     key: &Key,
@@ -107,7 +107,7 @@ pub(super) fn rules_of<A: Address>(
         .filter_map(|range| range.trim().parse().ok())
         .collect();
     if sources.is_empty() && ranges.count() > 0 {
-        // Only clients of the other family are let in: nobody comes from this address.
+        // All source ranges are in the other IP family. Deny all clients by allowing only the unspecified address.
         sources.push(Cidr::single(A::from_number(0)));
     }
     let local = |policy: &Option<String>| policy.as_deref() == Some("Local");
@@ -145,7 +145,7 @@ pub(super) fn rules_of<A: Address>(
     rules
 }
 
-/// What the DNS server answers from.
+/// Builds the record snapshot for the DNS server.
 pub(crate) fn snapshot(services: &Services, domain: &str) -> Snapshot {
     let mut records = Vec::new();
     for (key, service) in &services.services {
@@ -220,7 +220,8 @@ fn headless(services: &Services, key: &Key, include_not_ready: bool) -> Vec<Endp
     found
 }
 
-/// `{SVCNAME}_SERVICE_HOST` and its companions: the services of a namespace, and the API's own.
+/// Returns the service environment variables (`{SVCNAME}_SERVICE_HOST` and others) for the `kubernetes` Service and, if
+/// `links` is set, the namespace's Services.
 pub(crate) fn environment(
     services: &Services,
     namespace: &str,
@@ -276,7 +277,7 @@ pub(crate) fn environment(
     found
 }
 
-/// The port that a name or number in a probe or hook means.
+/// Resolves the port name or number of a probe or lifecycle hook.
 pub(crate) fn target_port(
     port: &IntOrString,
     container: &k8s_openapi::api::core::v1::Container,
@@ -372,7 +373,7 @@ mod tests {
         assert_eq!(derived[0].endpoints, [only]);
         assert_eq!(derived[1].endpoints, []);
         assert!(derived[0].service_only_ips.is_empty());
-        // With no ready endpoint, those that end still serve.
+        // Without a ready endpoint, terminating endpoints that are still serving get the traffic.
         services.apply_slice_change(Change::Upsert(json!({
             "metadata": {"namespace": "default", "name": "my-web-1",
                          "labels": {"kubernetes.io/service-name": "my-web"}},
@@ -414,7 +415,7 @@ mod tests {
         services.apply_slice_change(Change::Upsert(slice("10.42.0.9", "z1")));
         let changed = check(&services, HERE);
         assert_eq!(changed[0].endpoints.len(), 1);
-        // A node that is moved has other endpoints near.
+        // In another zone, the node selects different endpoints.
         let there = NodeTopology {
             zone: Some("z3"),
             ..HERE
@@ -453,7 +454,7 @@ mod tests {
         assert_eq!(ipv4.cluster_ips, [Ipv4Addr::new(10, 43, 0, 7)]);
         assert_eq!(ipv4.external_ips, [Ipv4Addr::new(192, 0, 2, 7)]);
         assert_eq!(ipv4.endpoints.len(), 1);
-        // The ranges let nobody of IPv4 in.
+        // The source ranges admit no IPv4 client.
         assert_eq!(ipv4.sources, [Cidr::single(Ipv4Addr::UNSPECIFIED)]);
         let ipv6 = &RuleCache::<Ipv6Addr>::default().rules(&both, HERE)[0];
         assert_eq!(ipv6.cluster_ips, ["fd43::7".parse::<Ipv6Addr>().unwrap()]);
@@ -464,7 +465,7 @@ mod tests {
             ipv6.sources,
             ["2001:db8::/32".parse::<Cidr<Ipv6Addr>>().unwrap()]
         );
-        // A node port is open for the families of its service alone.
+        // A node port is open only in the Service's IP families.
         let one = set(&["fd43::7"]);
         assert_eq!(rules(&one, HERE), []);
         assert_eq!(RuleCache::<Ipv6Addr>::default().rules(&one, HERE).len(), 1);

@@ -1,4 +1,4 @@
-//! `healthCheckNodePort`: where a load balancer outside asks each node whether it has endpoints of a service.
+//! `healthCheckNodePort`: tells an external load balancer whether this node has endpoints for a Service.
 
 use super::derive::{has_other_proxy, port_number};
 use super::{Key, Services, topology};
@@ -18,11 +18,11 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use trireme_node_lifecycle::EventType;
 
-/// Connections to one port at once; the next ones wait. Each is one short question.
+/// Limit on concurrent connections per port; further ones wait. Each carries one short request.
 const MAX_CONNECTIONS: usize = 64;
-/// Longest life of one: longer than balancers wait for an answer.
+/// Maximum lifetime of a connection, longer than load balancers wait for a response.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);
-/// Pause before a port that could not be served is tried again.
+/// Delay before retrying a port that could not be served.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 fn ports(view: &Services) -> BTreeSet<(u16, Key)> {
@@ -33,7 +33,7 @@ fn ports(view: &Services) -> BTreeSet<(u16, Key)> {
     all.collect()
 }
 
-/// Listens at the ports that services have, until `shutdown`.
+/// Serves the health check ports of all Services until `shutdown`.
 pub(crate) async fn serve(network: Arc<NodeNetwork>, shutdown: CancellationToken) {
     let mut view = network.services.clone();
     let mut open = BTreeMap::new();
@@ -74,7 +74,7 @@ async fn serve_port(network: Arc<NodeNetwork>, port: u16, key: Key) {
 }
 
 async fn listen(network: &Arc<NodeNetwork>, port: u16, key: &Key) -> std::io::Result<Infallible> {
-    // For both families, where the kernel has both.
+    // Bind dual-stack if the kernel supports IPv6, otherwise IPv4.
     let addresses: [SocketAddr; 2] = [
         (Ipv6Addr::UNSPECIFIED, port).into(),
         (Ipv4Addr::UNSPECIFIED, port).into(),
@@ -97,7 +97,7 @@ async fn listen(network: &Arc<NodeNetwork>, port: u16, key: &Key) -> std::io::Re
     }
 }
 
-/// In the form of Kubernetes' own proxy.
+/// Builds the health check response in kube-proxy's format.
 fn health_response(network: &NodeNetwork, key: &Key) -> Response<Body> {
     let count = topology::ready_on(
         &network.services.borrow(),

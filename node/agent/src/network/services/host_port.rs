@@ -1,4 +1,4 @@
-//! Ports of the node that lead to one of its pods (`hostPort`): elements of the service map.
+//! `hostPort` mappings, implemented as entries of the Service map.
 
 use super::derive::port_number;
 use k8s_openapi::api::core::v1::Pod;
@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::net::Ipv6Addr;
 use trireme_network::{Address, Addresses, Affinity, Endpoint, Protocol, ServiceRule};
 
-/// By the pod's uid.
+/// Host port rules by pod UID.
 pub(crate) type HostPorts = BTreeMap<String, PodPorts>;
 
 /// The rules of one pod.
@@ -25,7 +25,7 @@ impl PodPorts {
     }
 }
 
-/// Those of one family; none under hostNetwork, where the ports are the node's anyway.
+/// Returns a pod's host port rules for one IP family. A `hostNetwork` pod needs none.
 fn rules<A: Address>(pod: &Pod, addresses: &Addresses) -> Vec<ServiceRule<A>> {
     let (Some(spec), Some(address)) = (&pod.spec, A::select(addresses)) else {
         return Vec::new();
@@ -51,9 +51,9 @@ fn rules<A: Address>(pod: &Pod, addresses: &Addresses) -> Vec<ServiceRule<A>> {
     let rule = |port: &k8s_openapi::api::core::v1::ContainerPort| {
         let host_port = port_number(port.host_port)?;
         let only: Option<A> = match port.host_ip.as_deref().unwrap_or_default() {
-            // Every address that the node has; 0.0.0.0 means all of IPv4.
+            // Match every address of the node. `0.0.0.0` matches all IPv4 addresses.
             "" | "::" => None,
-            // Of IPv6, the kernel leads nobody away from there.
+            // The kernel cannot redirect traffic from the IPv6 loopback address.
             "::1" => return None,
             ip => Some(ip.parse::<A>().ok()?).filter(|ip| ip.number() != 0),
         };
@@ -73,7 +73,7 @@ fn rules<A: Address>(pod: &Pod, addresses: &Addresses) -> Vec<ServiceRule<A>> {
             }],
             local_only_endpoints: Vec::new(),
             affinity: Affinity::None,
-            // Only this node's own pod: clients keep their address.
+            // The only endpoint is local, so the client's source IP is preserved.
             external_local: true,
             internal_local: false,
             restricted_ips: Vec::new(),
@@ -112,7 +112,7 @@ mod tests {
         assert_eq!((derived[1].node_port, derived[1].port), (None, 5353));
         assert_eq!(derived[1].host_ips, [Ipv4Addr::new(10, 0, 0, 9)]);
         assert_eq!(derived[1].protocol, Protocol::Udp);
-        // The other family has no such address.
+        // The pod has no IPv6 address yet.
         assert_eq!(PodPorts::of(&pod, &addresses).ipv6, []);
         addresses.second = "fd42::5".parse().ok();
         let derived = PodPorts::of(&pod, &addresses).ipv6;

@@ -1,5 +1,5 @@
-//! Services and their endpoints: rules in the kernel, answers of the DNS server, and the
-//! environment variables that containers get.
+//! The Service proxy, equivalent to kube-proxy. Turns Services and EndpointSlices into kernel rules, DNS records and
+//! container environment variables.
 
 mod derive;
 pub(crate) mod health_check;
@@ -29,31 +29,32 @@ use trireme_network::{
     Address, AddressPool, Cidr, NetworkError, ServiceRule, ServiceRules, ServiceRulesConfig,
 };
 
-/// The kernel is told of a change at once, and of those that follow it within this together.
+/// Minimum interval between syncs. The first change is applied immediately, and those that follow within this interval
+/// are batched.
 const MIN_SYNC_INTERVAL: Duration = Duration::from_millis(5);
-/// Pause after the kernel refused the rules.
+/// Delay before retrying after the kernel rejected the rules.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Namespace and name.
 type Key = (String, String);
 
-/// Every service with its endpoint slices, as last seen.
+/// A snapshot of all Services and their EndpointSlices.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Services {
     pub services: BTreeMap<Key, Arc<Service>>,
-    /// By service, then by the slice's name.
+    /// EndpointSlices by Service, then by slice name.
     slices: BTreeMap<Key, Arc<Slices>>,
     services_listed: bool,
     slices_listed: bool,
 }
 
 impl Services {
-    /// Whether both lists were complete at least once.
+    /// Returns true once both Services and EndpointSlices have been listed.
     pub fn is_synced(&self) -> bool {
         self.services_listed && self.slices_listed
     }
 
-    /// Whether services were listed: what containers' environments need.
+    /// Returns true once Services have been listed, which is enough for container environments.
     pub fn listed(&self) -> bool {
         self.services_listed
     }
@@ -124,7 +125,7 @@ impl Services {
         dropped
     }
 
-    /// Whether DNS answers the same for both: it knows the endpoints of headless services alone.
+    /// Returns true if both snapshots yield the same DNS records. Endpoints matter only for headless Services.
     fn has_same_dns_records(&self, other: &Services) -> bool {
         let mut pairs = self.services.iter().zip(other.services.values());
         let slices = |of: &Services, key| of.slices.get(key).map(Arc::as_ptr);
@@ -151,13 +152,13 @@ fn key(object: &serde_json::Value) -> Key {
     )
 }
 
-/// The two ends that other tasks read.
+/// The channels that publish Services and DNS records to other tasks.
 pub(crate) struct Published {
     pub view: watch::Sender<Arc<Services>>,
     pub names: watch::Sender<Arc<Snapshot>>,
 }
 
-/// Follows services and endpoint slices and keeps kernel, DNS and view up to date.
+/// Watches Services and EndpointSlices and updates the kernel rules, the DNS records and the published snapshot.
 pub(crate) async fn run(
     network: Arc<NodeNetwork>,
     published: Published,
@@ -192,7 +193,7 @@ pub(crate) async fn run(
         }
         let deadline = tokio::time::sleep_until(last_sync + MIN_SYNC_INTERVAL);
         tokio::pin!(deadline);
-        // Also a timer that is due waits for the next tick.
+        // Check the clock first, because even an expired timer waits for the next timer tick.
         while last_sync.elapsed() < MIN_SYNC_INTERVAL {
             tokio::select! {
                 () = &mut deadline => break,
@@ -202,12 +203,12 @@ pub(crate) async fn run(
         }
         last_sync = Instant::now();
         let view = Arc::new(now.clone());
-        // Half a list would take away rules that still serve.
+        // An incomplete list would remove rules that are still in use.
         if view.is_synced() {
             kernel_sender.send_replace(view.clone());
             let last = published.view.borrow().clone();
             if !(last.is_synced() && view.has_same_dns_records(&last)) {
-                // The kernel's rules are written while names are made.
+                // Let the rule sync start before building the DNS records.
                 tokio::task::yield_now().await;
                 let names = snapshot(&view, &network.context.config.cluster_domain);
                 published.names.send_replace(Arc::new(names));
@@ -221,18 +222,18 @@ pub(crate) async fn run(
     }
 }
 
-/// A node's label.
+/// The node label that names its zone.
 const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 
-/// The kernel's rules of both families.
+/// The kernel's Service rules for both IP families.
 struct KernelRules {
     ipv4: Option<ServiceRules>,
-    /// From the time on when the cluster has it.
+    /// Created once the cluster has IPv6.
     ipv6: Option<ServiceRules<Ipv6Addr>>,
 }
 
 impl KernelRules {
-    /// Answers which rules were left out.
+    /// Syncs the rules and returns those that were skipped because of conflicts.
     fn sync(
         &mut self,
         ipv4: &[Arc<ServiceRule>],
@@ -249,7 +250,7 @@ impl KernelRules {
     }
 }
 
-/// Writes the newest rules to the kernel, one transaction after the other.
+/// Writes the latest rules to the kernel, one transaction at a time.
 async fn sync_rules_loop(
     network: Arc<NodeNetwork>,
     mut latest: watch::Receiver<Arc<Services>>,
@@ -288,7 +289,7 @@ async fn sync_rules_loop(
                 state.ipv6 = state.ipv6.or_else(|| ipv6_service_rules(cidrs));
                 ipv6 = ipv6_rules.rules(&view, topology);
             }
-            // After the services, which keep an address and port that both claim.
+            // Host ports go last, so that a Service wins a conflict over an address and port.
             for ports in host_ports.borrow_and_update().values() {
                 ipv4.extend(ports.ipv4.iter().cloned().map(Arc::new));
                 ipv6.extend(ports.ipv6.iter().cloned().map(Arc::new));
@@ -327,7 +328,7 @@ async fn sync_rules_loop(
         }
         tokio::select! {
             changed = latest.changed() => if changed.is_err() { return },
-            // The sender is the agent's own, which outlives this.
+            // Cannot fail, because `network` owns the senders.
             _ = host_ports.changed() => {}
             _ = ipv6_cidrs.changed() => {}
             _ = receiver.recv() => {}
@@ -349,7 +350,8 @@ fn ipv4_service_rules(network: &NodeNetwork, pod_cidr: Cidr) -> Option<ServiceRu
 
 fn ipv6_service_rules(cidrs: Ipv6Cidrs) -> Option<ServiceRules<Ipv6Addr>> {
     Some(ServiceRules::new(ServiceRulesConfig {
-        // Also where the machine has an address of IPv6: pods everywhere know the way to this one.
+        // Use the node's address in its pod CIDR even if the host has an IPv6 address, because all pods have a route to
+        // it.
         node_ip: AddressPool::node_address(cidrs.pods)?,
         pod_cidr: cidrs.pods,
         cluster_cidr: cidrs.cluster,

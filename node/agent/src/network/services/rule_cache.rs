@@ -1,4 +1,5 @@
-//! The rules of all services, as they were derived last: where one changes among thousands, its alone are derived anew.
+//! Cache of derived Service rules, so that a change to one Service among thousands recomputes only that Service's
+//! rules.
 
 use super::derive::rules_of;
 use super::{Key, NodeTopology, Services};
@@ -12,12 +13,12 @@ pub(super) type Slices = BTreeMap<String, Arc<EndpointSlice>>;
 
 #[derive(Debug)]
 pub(super) struct RuleCache<A> {
-    /// The node's, which decides who is near.
+    /// The node's zone, which affects topology-aware endpoint selection.
     zone: Option<String>,
     services: BTreeMap<Key, CacheEntry<A>>,
 }
 
-/// What a service's rules came of, and they.
+/// A Service's rules and the objects that they were derived from.
 #[derive(Debug)]
 struct CacheEntry<A> {
     service: Arc<Service>,
@@ -35,7 +36,7 @@ impl<A> Default for RuleCache<A> {
 }
 
 impl<A> CacheEntry<A> {
-    /// What is changed is another object.
+    /// Returns true if the inputs are unchanged. Pointer comparison suffices, because an update replaces the object.
     fn is_current(&self, service: &Arc<Service>, slices: &Slices) -> bool {
         let mut pairs = self.slices.values().zip(slices.values());
         Arc::ptr_eq(&self.service, service)

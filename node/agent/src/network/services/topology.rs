@@ -1,5 +1,5 @@
-//! Which endpoints of a service connections from this node are led to, as Kubernetes' own proxy chooses them: those that are
-//! ready and, where the hints in the slices say so, near; where none is ready, those that end and still serve.
+//! Endpoint selection for a Service, as in kube-proxy. Uses the ready endpoints, filtered by topology hints where they
+//! apply, and falls back to terminating endpoints that are still serving.
 
 use super::derive::port_number;
 use super::{Key, Services};
@@ -8,26 +8,26 @@ use k8s_openapi::api::discovery::v1::{self as discovery, EndpointHints, Endpoint
 use std::collections::{BTreeMap, BTreeSet};
 use trireme_network::{Address, Endpoint};
 
-/// Where this node is.
+/// This node's name and zone.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct NodeTopology<'a> {
     pub node: &'a str,
     pub zone: Option<&'a str>,
 }
 
-/// The endpoints of one port of a service.
+/// The selected endpoints of one Service port.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct SelectedEndpoints<A> {
-    /// For connections that may go to any node.
+    /// Endpoints for the `Cluster` traffic policy.
     pub anywhere: Vec<Endpoint<A>>,
-    /// Further ones on this node, for those that may not.
+    /// Additional endpoints on this node, for the `Local` traffic policy.
     pub local_only: Vec<Endpoint<A>>,
 }
 
-/// How an endpoint takes connections.
+/// The state of an endpoint that can receive traffic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Health {
-    /// It ends, and serves until then.
+    /// Terminating, but still serving.
     Terminating,
     Ready,
 }
@@ -64,7 +64,7 @@ pub(super) fn select_endpoints<A: Address>(
     let anywhere = filter_by_hints(&usable, topology)
         .unwrap_or_else(|| or_terminating(of(Health::Ready, false), false));
     let mut local_only = or_terminating(of(Health::Ready, true), true);
-    // Both are in order.
+    // `anywhere` is sorted, as the binary search requires.
     local_only.retain(|endpoint| anywhere.binary_search(endpoint).is_err());
     SelectedEndpoints {
         anywhere,
@@ -72,7 +72,7 @@ pub(super) fn select_endpoints<A: Address>(
     }
 }
 
-/// Everybody behind a port who takes connections at all, by his address of a family.
+/// Returns all usable endpoints of a Service port in one IP family.
 fn usable_endpoints<'a, A: Address>(
     services: &'a Services,
     key: &Key,
@@ -107,7 +107,7 @@ fn usable_endpoints<'a, A: Address>(
                     local,
                 };
                 let new = (health, endpoint.hints.as_ref());
-                // Two slices may tell of it while it moves from one to the other.
+                // An endpoint can appear in two slices while it moves between them.
                 let old = usable.entry(found).or_insert(new);
                 if old.0 < health {
                     *old = new;
@@ -118,8 +118,8 @@ fn usable_endpoints<'a, A: Address>(
     usable
 }
 
-/// The ready endpoints that are meant for this node, or else for its zone. `None` where hints do not say it of all of them, or
-/// none is meant for here: then everybody's are everybody's.
+/// Returns the ready endpoints whose hints name this node, or else its zone. Returns `None` if an endpoint lacks hints
+/// or none matches, in which case all endpoints are used.
 fn filter_by_hints<A: Address>(
     usable: &EndpointMap<'_, A>,
     topology: NodeTopology<'_>,
@@ -153,7 +153,7 @@ fn filter_by_hints<A: Address>(
     hinted_for(&nodes, topology.node).or_else(|| hinted_for(&zones, topology.zone?))
 }
 
-/// How many ready endpoints a service has on a node. A pod with addresses of both families is one.
+/// Returns the number of a Service's ready endpoints on a node. A dual-stack pod counts once.
 pub(super) fn ready_on(services: &Services, key: &Key, node: &str) -> usize {
     let of = |family: &str| {
         let slices = services
@@ -168,8 +168,8 @@ pub(super) fn ready_on(services: &Services, key: &Key, node: &str) -> usize {
     of("IPv4").max(of("IPv6"))
 }
 
-/// Names of the nodes that a service's connections may come in at when they may not leave it: those with a ready endpoint
-/// or, where there is none, with one that still serves.
+/// Returns the nodes that can receive a Service's traffic under the `Local` policy: those with a ready endpoint or, if
+/// there are none, with a terminating endpoint that is still serving.
 pub(crate) fn hosts<'a>(services: &'a Services, key: &Key) -> BTreeSet<&'a str> {
     let slices = services.slices_of(key);
     let endpoints = slices.flat_map(|slice| slice.endpoints.iter().flatten());
@@ -196,7 +196,7 @@ mod tests {
         ("default".to_owned(), "web".to_owned())
     }
 
-    /// Endpoints by the last part of their address: 1 and 2 on node n1, 3 on n2, both in zone z1; 4 on n3 in z2.
+    /// Builds endpoints from their last address octet: 1 and 2 on n1 and 3 on n2, all in zone z1; 4 on n3 in z2.
     fn services(endpoints: &[(u8, Value)]) -> Services {
         let nodes = ["", "n1", "n1", "n2", "n3"];
         let endpoints = endpoints.iter().map(|(last, more)| {
@@ -215,7 +215,7 @@ mod tests {
         services
     }
 
-    /// Who is reached anywhere, and who besides for connections that stay.
+    /// Returns the endpoints for the `Cluster` policy and the additional ones for the `Local` policy.
     fn selected(endpoints: &[(u8, Value)], node: &str, zone: Option<&str>) -> (Vec<u8>, Vec<u8>) {
         let port = ServicePort::default();
         let topology = NodeTopology { node, zone };
@@ -233,7 +233,7 @@ mod tests {
         let all = [(1, zones("z1")), (3, zones("z1")), (4, zones("z2"))];
         assert_eq!(selected(&all, "n1", Some("z1")), (vec![1, 3], vec![]));
         assert_eq!(selected(&all, "n3", Some("z2")), (vec![4], vec![]));
-        // One of this node that is meant for others is there for what may not leave.
+        // A local endpoint that is hinted for another zone still serves `Local` traffic.
         let lent = [(1, zones("z1")), (2, zones("z2")), (4, zones("z2"))];
         assert_eq!(selected(&lent, "n1", Some("z1")), (vec![1], vec![2]));
         for (node, zone) in [("n9", Some("z9")), ("n9", None)] {
@@ -264,7 +264,7 @@ mod tests {
             || json!({"conditions": {"ready": false, "serving": false, "terminating": true}});
         let none = [(1, terminating()), (3, failing()), (4, terminating())];
         assert_eq!(selected(&none, "n1", None), (vec![1, 4], vec![]));
-        // A ready one elsewhere is of no use to what may not leave this node.
+        // A ready endpoint on another node cannot serve `Local` traffic.
         let one = [(1, terminating()), (2, failing()), (4, json!({}))];
         assert_eq!(selected(&one, "n1", None), (vec![4], vec![1]));
         assert_eq!(selected(&one, "n3", None), (vec![4], vec![]));

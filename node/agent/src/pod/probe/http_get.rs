@@ -1,4 +1,4 @@
-//! `httpGet` of probes and hooks: redirects are followed as long as they stay on the host.
+//! The `httpGet` action of probes and lifecycle hooks. Redirects are followed only on the same host.
 
 use super::{Failure, OUTPUT_MAX_BYTES, Target, dial_error, host_port};
 use crate::network::services::target_port;
@@ -11,7 +11,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Requests of one probe: the kubelet's number.
+/// Maximum number of requests per probe, including redirects, as in the kubelet.
 const MAX_REQUESTS: usize = 10;
 
 #[derive(Clone)]
@@ -19,7 +19,7 @@ struct Url<'a> {
     secure: bool,
     host: &'a str,
     port: u16,
-    /// With the query.
+    /// The path, including the query string.
     path: String,
 }
 
@@ -35,7 +35,7 @@ impl Url<'_> {
         host_port(self.host, self.port)
     }
 
-    /// Where a `Location` leads from here (RFC 3986, 5.2), unless that is another host.
+    /// Resolves a `Location` header against this URL (RFC 3986 §5.2). Returns `None` if it points to another host.
     fn resolve_redirect(&self, location: &str) -> Option<Self> {
         let location = location.split('#').next()?;
         let mut next = self.clone();
@@ -79,7 +79,7 @@ impl Url<'_> {
     }
 }
 
-/// Status and body of the last answer.
+/// Performs the request and returns the status and body of the final response.
 pub(super) async fn get(
     target: &Target<'_>,
     action: &HTTPGetAction,
@@ -177,11 +177,11 @@ where
     ))
 }
 
-/// TLS to a container whose certificate nobody vouches for: a probe asks whether it answers.
+/// Returns a TLS configuration without certificate verification, since a probe only checks that the container responds.
 fn unverified() -> Arc<rustls::ClientConfig> {
     match trireme_client::unverified_config() {
         Ok(config) => Arc::new(config),
-        // ring supports the default versions: anything else is our own bug.
+        // ring supports the default TLS versions, so an error here is a bug.
         Err(error) => unreachable!("default TLS versions: {error}"),
     }
 }

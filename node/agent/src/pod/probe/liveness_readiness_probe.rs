@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::Probe;
 use std::time::Duration;
 use trireme_node_lifecycle::ProbeOutcome;
 
-/// Probes once.
+/// Runs the probe once and returns its outcome.
 pub(crate) async fn probe(target: &Target<'_>, probe: &Probe) -> ProbeOutcome {
     let seconds = probe
         .timeout_seconds
@@ -15,7 +15,7 @@ pub(crate) async fn probe(target: &Target<'_>, probe: &Probe) -> ProbeOutcome {
         .max(1);
     let timeout = Duration::from_secs(seconds);
     let result = if let Some(exec) = &probe.exec {
-        // It may name the variables whose values stand in the manifest.
+        // The command may reference environment variables that have literal values in the pod spec.
         let variables = target.container.env.iter().flatten();
         let variables = variables
             .map(|it| (it.name.clone(), it.value.clone().unwrap_or_default()))

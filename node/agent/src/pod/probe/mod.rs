@@ -1,4 +1,4 @@
-//! Carrying out probes and lifecycle hooks.
+//! Runs probes and lifecycle hooks.
 
 mod http_get;
 mod liveness_readiness_probe;
@@ -17,23 +17,24 @@ use tokio::net::{TcpSocket, TcpStream};
 use trireme_container::{ContainerError, Runtime};
 use trireme_network::PROBE_MARK;
 
-/// Bytes of an answer or of a command's output that are kept: the kubelet's number.
+/// Number of bytes kept from a response body or command output, as in the kubelet.
 const OUTPUT_MAX_BYTES: usize = 10 * 1024;
-/// A hook without a limit of its own is given up after this.
+/// Timeout for a hook that has none of its own.
 const DEFAULT_HOOK_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// Where to knock: the container's pod.
+/// The container that a probe or hook targets.
 pub(crate) struct Target<'a> {
     pub runtime: &'a Runtime,
     pub id: &'a str,
     pub ip: &'a str,
     pub container: &'a Container,
-    /// A proxy takes over what enters the pod: the knock has to show that it is the node's.
+    /// True if a proxy intercepts the pod's inbound traffic. Probe connections must then be marked as coming from the
+    /// node.
     pub intercepted: bool,
 }
 
 impl Target<'_> {
-    /// Connects to one of the pod's ports, past its proxy; or to wherever else a probe says.
+    /// Connects to an address. Connections to the pod's own IP bypass its proxy.
     async fn connect(&self, address: &str) -> std::io::Result<TcpStream> {
         let own = address
             .parse()
@@ -45,7 +46,7 @@ impl Target<'_> {
                     SocketAddr::V4(_) => TcpSocket::new_v4()?,
                     SocketAddr::V6(_) => TcpSocket::new_v6()?,
                 };
-                // The node's rules give such connections a source that the pod's rules let through.
+                // The node's rules give marked connections a source address that the pod's interception rules exempt.
                 setsockopt(&socket, sockopt::Mark, &PROBE_MARK)?;
                 socket.connect(to).await
             }
@@ -55,13 +56,13 @@ impl Target<'_> {
 }
 
 enum Failure {
-    /// Counts as a failed probe.
+    /// The probe ran and failed.
     Failed(String),
-    /// Could not be carried out.
+    /// The probe could not be run.
     Errored(String),
 }
 
-/// `HOST:PORT`, an address of IPv6 in brackets.
+/// Formats `HOST:PORT`, with brackets around an IPv6 address.
 pub(crate) fn host_port(host: &str, port: impl std::fmt::Display) -> String {
     match host.contains(':') {
         true => format!("[{host}]:{port}"),
@@ -69,7 +70,7 @@ pub(crate) fn host_port(host: &str, port: impl std::fmt::Display) -> String {
     }
 }
 
-/// In the words of Go's dialler.
+/// Formats a connection error like Go's `net.Dial`.
 pub(crate) fn dial_error(address: &str, error: &std::io::Error) -> String {
     let cause = match error.kind() {
         std::io::ErrorKind::ConnectionRefused => "connection refused".to_owned(),
@@ -80,7 +81,7 @@ pub(crate) fn dial_error(address: &str, error: &std::io::Error) -> String {
     format!("dial tcp {address}: connect: {cause}")
 }
 
-/// Runs a hook; an error says why it failed.
+/// Runs a lifecycle hook. Returns the cause if it fails.
 pub(crate) async fn hook(
     target: &Target<'_>,
     handler: &LifecycleHandler,
@@ -91,7 +92,7 @@ pub(crate) async fn hook(
         let command = exec.command.clone().unwrap_or_default();
         run(target, &command, timeout).await
     } else if let Some(action) = &handler.http_get {
-        // A hook is delivered by any answer.
+        // Any HTTP response counts as success for a hook.
         http_get::get(target, action, "kube-lifecycle/1.36", timeout)
             .await
             .map(drop)
@@ -134,7 +135,7 @@ async fn run(target: &Target<'_>, command: &[String], timeout: Duration) -> Resu
             command.join(" "),
             timeout.as_secs()
         ))),
-        // The program is not there: the probe failed, it did not go missing.
+        // A missing executable counts as a probe failure, not as an error.
         Err(error @ ContainerError::Start { .. }) => Err(Failure::Failed(error.to_string())),
         Err(error) => Err(Failure::Errored(error.to_string())),
     }
@@ -159,7 +160,7 @@ async fn tcp_socket(
     }
 }
 
-/// `grpc.health.v1.Health/Check`, written by hand: one string in, one number out.
+/// Calls `grpc.health.v1.Health/Check`. The messages are encoded by hand, since each has only one field.
 async fn grpc_health(
     target: &Target<'_>,
     action: &GRPCAction,
@@ -219,7 +220,7 @@ async fn grpc_health(
             return Err(format!("rpc error: code = {code}"));
         }
         match body.to_bytes().as_ref() {
-            // flag, length 2, field 1 varint 1 (SERVING)
+            // Uncompressed, length 2, field 1 with varint 1 (`SERVING`).
             [0, 0, 0, 0, 2, 8, 1] => Ok(()),
             _ => Err("service unhealthy (responded with \"NOT_SERVING\")".to_owned()),
         }

@@ -1,4 +1,4 @@
-//! Waiting until a driver's controller has brought a volume to this node.
+//! Waits for a CSI driver's controller to attach a volume to this node.
 
 use super::MountRequest;
 use crate::context::pod_index::PodSnapshot;
@@ -11,7 +11,7 @@ use trireme_model::typed::Typed;
 use trireme_model::volumes::{attachment_name, status_name};
 use trireme_node_lifecycle::csi::may_mount;
 
-/// The kubelet's limit. The controller goes on, and the pod's next try finds what it has done.
+/// The kubelet's attach timeout. The controller continues afterwards, and the pod's next attempt picks up the result.
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(120);
 
 fn name(request: &MountRequest<'_>) -> String {
@@ -31,7 +31,7 @@ fn is_terminating(snapshot: &PodSnapshot) -> bool {
         || snapshot.pod.metadata.deletion_timestamp.is_some()
 }
 
-/// Waits for the volume; answers what the controller says of it to those who mount it.
+/// Waits until the volume is attached and returns its publish context.
 pub(super) async fn wait(request: &MountRequest<'_>) -> Result<BTreeMap<String, String>, String> {
     let (manager, volume) = (request.manager, request.volume);
     let wanted = status_name(&volume.driver, &volume.handle);
@@ -47,7 +47,7 @@ pub(super) async fn wait(request: &MountRequest<'_>) -> Result<BTreeMap<String, 
             Ok(reported) => reported.get(&wanted).copied().unwrap_or_default(),
             Err(_) => return false,
         };
-        // What was seen before may be from a time when the volume was somebody else's.
+        // An older Node version may show an attachment from an earlier use of the volume.
         let is_attached = |node: &Node| version(node) >= since && may_mount(node, &wanted);
         let attached = node.wait_for(|node| node.as_deref().is_some_and(is_attached));
         attached.await.is_ok()
@@ -81,7 +81,7 @@ pub(super) async fn wait(request: &MountRequest<'_>) -> Result<BTreeMap<String, 
     publish_context(request).await
 }
 
-/// What the controller said when it attached the volume.
+/// Returns the publish context: the VolumeAttachment's `attachmentMetadata`.
 pub(super) async fn publish_context(
     request: &MountRequest<'_>,
 ) -> Result<BTreeMap<String, String>, String> {

@@ -1,4 +1,4 @@
-//! What the cluster knows of this node's drivers: its CSINode, and marks on its Node for the controllers of drivers.
+//! Publishes this node's CSI drivers in its CSINode object and in the Node's annotation and topology labels.
 
 use crate::context::NodeContext;
 use k8s_openapi::api::core::v1::Node;
@@ -8,10 +8,10 @@ use trireme_client::PatchType;
 use trireme_model::kinds;
 use trireme_proto::csi::NodeGetInfoResponse;
 
-/// How each driver calls the node, by the drivers' names.
+/// Annotation that maps driver names to the drivers' IDs for this node.
 const NODE_IDS: &str = "csi.volume.kubernetes.io/nodeid";
 
-/// What drivers said of this node, by their names.
+/// `NodeGetInfo` responses by driver name.
 pub(super) type DriverInfos = BTreeMap<String, NodeGetInfoResponse>;
 
 fn entries(infos: &DriverInfos) -> Vec<Value> {
@@ -35,8 +35,7 @@ fn node_ids(infos: &DriverInfos) -> Option<String> {
     (!ids.is_empty()).then(|| json!(ids).to_string())
 }
 
-/// Labels by which volumes and pods find places that can reach each other. One that the node has with another value is
-/// somebody else's word, and stays.
+/// Returns the drivers' topology labels. A label that the node already has with another value is left unchanged.
 fn labels(node: &Node, infos: &DriverInfos) -> Map<String, Value> {
     let old = node.metadata.labels.as_ref();
     let topologies = infos
@@ -59,13 +58,13 @@ fn labels(node: &Node, infos: &DriverInfos) -> Map<String, Value> {
     labels
 }
 
-/// Whether the node's object still says who the drivers are; a new one does not.
+/// Returns true if the Node's annotation lists the current drivers. A recreated Node does not.
 pub(super) fn is_published(node: &Node, infos: &DriverInfos) -> bool {
     let marks = node.metadata.annotations.as_ref();
     marks.and_then(|marks| marks.get(NODE_IDS)) == node_ids(infos).as_ref()
 }
 
-/// Writes all of it; nobody else does.
+/// Writes the CSINode object and the Node's annotation and labels. Only this node writes them.
 pub(super) async fn write(
     context: &NodeContext,
     node: &Node,
@@ -82,7 +81,7 @@ pub(super) async fn write(
         .patch(kind, "", name, "", PatchType::Merge, &object)
         .await;
     match patched {
-        // A driver calls the node otherwise now, and entries do not change: they go, and come anew.
+        // A driver's node ID or topology keys changed. Entries are immutable, so remove them and add them again.
         Err(error) if error.is_invalid() => {
             let stored = client.get(kind, "", name).await?;
             let mut kept = stored["spec"]["drivers"]

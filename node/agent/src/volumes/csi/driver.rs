@@ -1,4 +1,4 @@
-//! Speaking with a driver over its socket, in the messages of the Container Storage Interface.
+//! gRPC client for a CSI driver's Node service.
 
 use crate::plugin_client::{QUERY_TIMEOUT, Socket, call_with_timeout};
 use std::path::Path;
@@ -13,18 +13,18 @@ use trireme_proto::csi::{
     NodeUnstageVolumeRequest,
 };
 
-/// How long a driver gets for a volume: the kubelet's limit. It goes on by itself after that, and is asked again.
+/// The kubelet's timeout for a CSI volume operation. The driver may continue afterwards, and the call is retried.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// What a driver can do beside mounting.
+/// A driver's node capabilities.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Capabilities {
-    /// It prepares a volume once for all pods of the node.
+    /// `STAGE_UNSTAGE_VOLUME`: the driver stages a volume once per node.
     pub stages: bool,
     pub expands: bool,
-    /// It gives volumes to the pods' group itself.
+    /// `VOLUME_MOUNT_GROUP`: the driver applies `fsGroup` itself.
     pub applies_fs_group: bool,
-    /// It tells one pod from one node.
+    /// `SINGLE_NODE_MULTI_WRITER`: the driver distinguishes single-pod from single-node access.
     pub single_node_multi_writer: bool,
 }
 
@@ -34,7 +34,7 @@ pub(crate) struct Driver {
 }
 
 impl Driver {
-    /// The driver that listens there, and what it says of this machine.
+    /// Connects to a driver and fetches its capabilities and node info.
     pub(super) async fn connect(path: &Path) -> Result<(Driver, NodeGetInfoResponse), String> {
         let mut driver = Driver {
             socket: Socket::at(path)?,

@@ -1,5 +1,5 @@
-//! File systems that follow their volumes when those grow: the driver's controller enlarges a volume and says so in its
-//! claim, and the node has the rest done.
+//! Node-side volume expansion. After the CSI controller has expanded a volume and updated its PVC, the node calls
+//! `NodeExpandVolume` to resize the file system.
 
 use super::{MountRequest, lock, secrets, staging};
 use crate::context::pod_index::PodSnapshot;
@@ -19,11 +19,11 @@ use trireme_node_lifecycle::EventRecord;
 use trireme_node_lifecycle::csi::{expanded_status_patch, needs_node_expansion};
 use trireme_proto::csi::{CapacityRange, NodeExpandVolumeRequest};
 
-/// Pauses before a driver that could not do it is asked again; they double.
+/// Initial delay before retrying a failed expansion. It doubles each time.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(120);
 
-/// Watches the claims of a pod's mounted volumes, as long as it has them.
+/// Watches the PVCs of a pod's mounted CSI volumes until they are unmounted.
 pub(crate) fn watch_claims(manager: &Arc<VolumeManager>, pod: &Pod) {
     let uid = pod.metadata.uid.clone().unwrap_or_default();
     let directory = PodDirectory::new(&manager.context.config.data, &uid);
@@ -45,7 +45,7 @@ pub(crate) fn watch_claims(manager: &Arc<VolumeManager>, pod: &Pod) {
     }
 }
 
-/// The pod gives the volume back.
+/// Stops watching the PVC of a volume that the pod is releasing.
 pub(crate) fn stop_watch(manager: &VolumeManager, uid: &str, volume: &str) {
     let key = (uid.to_owned(), volume.to_owned());
     if let Some(task) = lock(&manager.drivers.expansion_watches).remove(&key) {
@@ -53,7 +53,7 @@ pub(crate) fn stop_watch(manager: &VolumeManager, uid: &str, volume: &str) {
     }
 }
 
-/// The agent ends.
+/// Stops all watches at agent shutdown.
 pub(crate) fn stop_all(manager: &VolumeManager) {
     let all = std::mem::take(&mut *lock(&manager.drivers.expansion_watches));
     all.into_values().for_each(|task| task.abort());
@@ -104,7 +104,7 @@ async fn watch_claim(
     }
 }
 
-/// Has the driver enlarge the file system to the volume's capacity, and says so in the claim.
+/// Resizes the file system to the volume's capacity and updates the PVC status.
 async fn expand_volume(
     manager: &VolumeManager,
     snapshot: &PodSnapshot,
@@ -179,7 +179,7 @@ async fn expand_volume(
             manager.context.events.pod(&snapshot.pod, record);
             Ok(())
         }
-        // Another version comes by the watch.
+        // The watch delivers the newer version or the deletion.
         Err(error) if error.is_conflict() || error.is_not_found() => Ok(()),
         Err(error) => Err(error.to_string()),
     }

@@ -1,8 +1,8 @@
-//! Storage drivers: programs in pods of this node that mount volumes for other pods.
+//! Container Storage Interface (CSI): mounts volumes through drivers that run in pods on this node.
 //!
-//! `registration` knows them and tells the cluster of them, `driver` speaks with one. Here is what is done for a volume: it is
-//! attached to the node by the driver's own controller, staged once, and published to each pod. Drivers may be asked
-//! again for what they have done, so that whoever is not sure asks.
+//! `registration` tracks the drivers and publishes them, and `driver` is the gRPC client. This module sequences a
+//! volume's steps: the driver's controller attaches it to the node, then it is staged once and published to each pod.
+//! CSI calls are idempotent, so they are repeated whenever the outcome is uncertain.
 
 mod attachment;
 mod csi_node;
@@ -45,24 +45,24 @@ use trireme_proto::csi::{
     NodeUnstageVolumeRequest, VolumeCapability,
 };
 
-/// Whoever looks at the pod is told of a wait that takes longer.
+/// A step that takes longer than this is reported in a pod event.
 const SLOW_STEP_THRESHOLD: Duration = Duration::from_secs(15);
-/// After a restart of the machine nothing is mounted any more. A driver that has not come back by then is not waited for
-/// to clear up the rest.
+/// How long cleanup waits for a driver to register after a reboot. Nothing is mounted after a reboot, so cleanup then
+/// proceeds without the driver.
 const REREGISTRATION_TIMEOUT: Duration = Duration::from_secs(300);
-/// How a driver is told the pod's tokens.
+/// The key under which a driver receives the pod's service account tokens.
 const TOKENS_KEY: &str = "csi.storage.k8s.io/serviceAccount.tokens";
 
-/// The drivers of this node, and what is going on with their volumes.
+/// This node's CSI drivers and the state of their volume operations.
 pub(crate) struct Drivers {
     registered: Mutex<BTreeMap<String, Arc<Driver>>>,
-    /// By their names in the node's status.
+    /// Per-volume locks, by the volume's name in the node status.
     volume_locks: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>,
-    /// Who watches the claims of volumes that may grow; by pod and volume.
+    /// The tasks that watch PVCs for expansion, by pod UID and volume name.
     expansion_watches: Mutex<BTreeMap<(String, String), JoinHandle<()>>>,
-    /// What the node's status says that it uses, each with the version of the node that said so first.
+    /// The volumes reported in `volumesInUse`, each with the Node's resource version that first included it.
     reported: watch::Sender<BTreeMap<String, u64>>,
-    /// Of pods, for those whom drivers speak with. Drivers ask for new ones themselves.
+    /// Service account tokens for the drivers' `tokenRequests`. Drivers get renewed ones through `requiresRepublish`.
     pub(super) tokens: Tokens,
     since: Instant,
 }
@@ -79,11 +79,11 @@ impl Drivers {
         }
     }
 
-    /// What the node's next status says that it uses. Whoever wants to mount something else from now on has to wait for
-    /// the one after: this one may have it detached.
+    /// Returns `volumesInUse` for the next node status. Any other volume must wait for the following status before it
+    /// is mounted, because this one may cause it to be detached.
     pub fn in_use(&self, node: &Path) -> BTreeSet<String> {
         let mut used = BTreeSet::new();
-        // Read while nobody can look at what was told.
+        // Read under the channel's lock, so that no waiter sees a stale report.
         self.reported.send_modify(|reported| {
             used = remote::in_use(node);
             reported.retain(|name, _| used.contains(name));
@@ -91,7 +91,7 @@ impl Drivers {
         used
     }
 
-    /// The status is written, and this is the node's version with it.
+    /// Records that the node status with these volumes was written at this resource version.
     pub fn reported(&self, used: BTreeSet<String>, version: u64) {
         self.reported.send_modify(|reported| {
             for name in used {
@@ -107,7 +107,7 @@ impl Drivers {
         })
     }
 
-    /// Nobody else does anything with the volume until this is dropped.
+    /// Locks a volume against other operations until the guard is dropped.
     async fn lock_volume(&self, volume: &CsiVolume) -> OwnedMutexGuard<()> {
         let name = status_name(&volume.driver, &volume.handle);
         let one = {
@@ -119,7 +119,7 @@ impl Drivers {
     }
 }
 
-/// What the cluster is told of a driver; nothing where nobody made an object for it.
+/// Returns the spec of a driver's CSIDriver object, or `None` if it has none.
 pub(super) async fn driver_spec(
     manager: &VolumeManager,
     name: &str,
@@ -140,7 +140,7 @@ pub(super) async fn driver_spec(
     }
 }
 
-/// Where a driver prepares a volume for all pods, if it does.
+/// Returns a volume's staging path, or `None` if the volume is not staged.
 fn staging(manager: &VolumeManager, driver: &Driver, volume: &CsiVolume) -> Option<PathBuf> {
     let node = &manager.context.config.data;
     let path = || match volume.block {
@@ -154,7 +154,7 @@ fn staging(manager: &VolumeManager, driver: &Driver, volume: &CsiVolume) -> Opti
     (driver.capabilities.stages && !volume.inline).then(path)
 }
 
-/// What a driver has to know and others must not.
+/// Fetches the Secret that is passed to a driver call.
 async fn secrets(
     manager: &VolumeManager,
     reference: Option<&SecretReference>,
@@ -177,7 +177,7 @@ async fn secrets(
     Ok(content.map(|(key, bytes)| (key, text(bytes))).collect())
 }
 
-/// A volume to mount: for whom, and where.
+/// A request to mount a CSI volume for a pod.
 pub(super) struct MountRequest<'a> {
     pub manager: &'a VolumeManager,
     pub pod: &'a Pod,
@@ -227,11 +227,11 @@ impl MountRequest<'_> {
             let applied = blocking(move || group.apply(&path)).await;
             applied.map_err(|error| format!("applyFSGroup failed: {error}"))?;
         }
-        // From here on others count on its being staged.
+        // From here on, other pods rely on the volume being staged.
         entry.set_step(Step::Mounted)
     }
 
-    /// Asks for what is mounted once more, as drivers want it whose volumes' content changes.
+    /// Publishes a mounted volume again, for drivers that set `requiresRepublish`.
     async fn republish(&self, entry: &Entry) -> Result<(), String> {
         let driver = self.manager.drivers.get(&self.volume.driver)?;
         let publish_context = match entry.record.attached {
@@ -263,7 +263,7 @@ impl MountRequest<'_> {
                 false => context.insert(TOKENS_KEY.to_owned(), tokens),
             };
         }
-        // The last part is the driver's to make.
+        // Create only the parent, because the driver creates the target path.
         let parent = self.target.parent().unwrap_or(self.target).to_owned();
         blocking(move || std::fs::create_dir_all(parent)).await?;
         let staging = staging(manager, driver, volume);
@@ -304,7 +304,7 @@ impl MountRequest<'_> {
         }
     }
 
-    /// The pod's tokens for those whom the driver speaks with, as it wants them: by audience.
+    /// Returns the pod's tokens for the driver's `tokenRequests`, as JSON keyed by audience.
     async fn tokens(&self) -> Result<Option<String>, String> {
         let wanted = self.driver_spec.and_then(|it| it.token_requests.as_ref());
         let mut tokens = Map::new();
@@ -324,7 +324,7 @@ impl MountRequest<'_> {
         Ok((!tokens.is_empty()).then(|| json!(tokens).to_string()))
     }
 
-    /// Waits for something; whoever looks at the pod is told when it takes long.
+    /// Awaits `work` and records a pod event if it is slow.
     async fn warn_if_slow<T>(
         &self,
         work: impl Future<Output = T>,
@@ -345,7 +345,7 @@ impl MountRequest<'_> {
     }
 }
 
-/// Has a driver take a pod's volume away, and strikes it out.
+/// Unpublishes a pod's volume, unstages it if no other pod uses it, and removes its mount record.
 pub(super) async fn unmount(
     manager: &VolumeManager,
     volume: &CsiVolume,
@@ -383,14 +383,14 @@ pub(super) async fn unmount(
         };
         driver.unstage(request).await?;
         require_unmounted(&staging)?;
-        // What a driver forgot in there is not ours to remove.
+        // Do not delete files that the driver left behind.
         let _ = std::fs::remove_dir(&staging);
         let _ = staging.parent().map(std::fs::remove_dir);
     }
     entry.remove()
 }
 
-/// Not every driver that says so has unmounted everything.
+/// Fails if the path is still mounted. Some drivers report success without unmounting.
 fn require_unmounted(path: &Path) -> Result<(), String> {
     match is_mounted(path) {
         Ok(false) => Ok(()),

@@ -1,4 +1,4 @@
-//! Which storage drivers this node has, and telling the cluster of them.
+//! CSI driver registration: tracks this node's drivers and publishes them to the API server.
 
 use super::csi_node::{self, DriverInfos};
 use super::driver::Driver;
@@ -9,11 +9,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use trireme_proto::csi::NodeGetInfoResponse;
 
-/// A driver that the node can work with.
+/// A connected driver with its node info.
 pub(crate) struct ConnectedDriver {
     driver: Driver,
     info: NodeGetInfoResponse,
-    /// What it says of the node changes.
+    /// Interval for refreshing the node info (`nodeAllocatableUpdatePeriodSeconds`).
     pub period: Option<Duration>,
 }
 
@@ -32,7 +32,7 @@ pub(crate) async fn connect(
         ));
     }
     let (driver, info) = Driver::connect(endpoint).await?;
-    // Nothing that the driver waits for depends on it.
+    // Ignore errors, since the CSIDriver object is not needed for registration.
     let spec = driver_spec(manager, name).await.unwrap_or_default();
     let period = spec.and_then(|it| it.node_allocatable_update_period_seconds);
     Ok(ConnectedDriver {
@@ -42,7 +42,7 @@ pub(crate) async fn connect(
     })
 }
 
-/// What drivers say of this node, and how much of it the cluster knows.
+/// The drivers' node info, and the version of it that was last published.
 #[derive(Default)]
 pub(crate) struct DriverRegistry {
     infos: DriverInfos,
@@ -60,9 +60,9 @@ impl DriverRegistry {
         lock(&manager.drivers.registered).remove(name);
     }
 
-    /// Tells the cluster what it does not know yet. `all_asked`: no socket's answer is still to come.
+    /// Publishes the drivers if they changed. `all_queried` is true if no registration is in progress.
     pub async fn publish(&mut self, manager: &VolumeManager, all_queried: bool) {
-        // An agent that has just begun does not know yet whom the last one knew.
+        // After a restart, wait until all sockets were queried, so that existing drivers are not unpublished.
         let is_complete = self.published.is_some() || all_queried;
         let node = manager
             .context

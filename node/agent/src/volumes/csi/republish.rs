@@ -1,4 +1,5 @@
-//! Drivers that want to be asked again for what they have mounted, because its content changes: certificates, say.
+//! Periodic `NodePublishVolume` calls for drivers that set `requiresRepublish`, whose volume content changes, for
+//! example certificates.
 
 use super::{MountRequest, driver_spec};
 use crate::context::pod_index::PodSnapshot;
@@ -10,10 +11,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-/// The kubelet's, when it looks after a pod.
+/// Republish interval, the same as the kubelet's pod sync interval.
 const REPUBLISH_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Asks once a minute, until `shutdown`.
+/// Republishes the volumes once a minute until `shutdown`.
 pub(crate) async fn run(manager: Arc<VolumeManager>, shutdown: CancellationToken) {
     loop {
         tokio::select! {

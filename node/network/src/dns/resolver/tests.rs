@@ -1,4 +1,4 @@
-//! What is answered, by name and type.
+//! Tests of DNS resolution by name and record type.
 
 use super::*;
 
@@ -46,7 +46,8 @@ fn snapshot() -> Snapshot {
                     endpoint("10.42.1.6", None),
                 ],
             ),
-            // Pods of `db` in a second service, which names one of them, too, and two by one name.
+            // A second Service with the pods of `db`. It gives one of them another hostname, and two other endpoints
+            // share a hostname.
             service(
                 "mirror",
                 ServiceAddress::Headless,
@@ -69,7 +70,7 @@ fn query(name: &str, kind: RecordType) -> String {
     query_in(&snapshot(), name, kind)
 }
 
-/// The answer as text: code, then records as "type data".
+/// Resolves a query and formats the response code, followed by each record as "type data".
 fn query_in(snapshot: &Snapshot, name: &str, kind: RecordType) -> String {
     let name = Name::from_ascii(name).unwrap();
     match resolve(snapshot, &name, kind, 0) {
@@ -119,7 +120,7 @@ fn services_have_addresses() {
         query("web.other.svc.cluster.local.", RecordType::A),
         "NXDomain | +SOA"
     );
-    // What search lists make of outside names.
+    // External names with a search domain appended.
     assert_eq!(
         query("example.org.shop.svc.cluster.local.", RecordType::A),
         "NXDomain | +SOA"
@@ -129,7 +130,7 @@ fn services_have_addresses() {
         "NXDomain | +SOA"
     );
     assert_eq!(query("example.org.", RecordType::A), "elsewhere");
-    // Names on the way exist, without records.
+    // Intermediate names exist as empty non-terminals.
     for name in [
         "cluster.local.",
         "svc.cluster.local.",
@@ -140,7 +141,7 @@ fn services_have_addresses() {
     }
 }
 
-/// A service and its pods in a cluster with both families.
+/// Returns a dual-stack snapshot with a ClusterIP Service and a headless Service.
 fn dual_stack() -> Snapshot {
     let addresses = ["fd43::10", "10.43.0.10"].map(|text| text.parse().unwrap());
     let web = service("web", ServiceAddress::Cluster(addresses.to_vec()), vec![]);
@@ -184,7 +185,7 @@ fn dual_stack_has_a_and_aaaa_records() {
         lookup("10-42-1-6.db.shop.svc.cluster.local.", RecordType::AAAA),
         "NoError | +SOA"
     );
-    // A pod with a name is one target, whatever its addresses.
+    // A pod with a hostname is one SRV target, even if it has several addresses.
     let ports = lookup("_web._tcp.db.shop.svc.cluster.local.", RecordType::SRV);
     assert_eq!(ports.matches(" db-0.db.shop.svc").count(), 1, "{ports}");
     assert_eq!(ports.matches("SRV 0").count(), 3, "{ports}");

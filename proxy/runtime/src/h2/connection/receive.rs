@@ -1,4 +1,5 @@
-//! Frames as they come, one by one, against RFC 9113 §6: what each does to the connection and its streams.
+//! Handling of received HTTP/2 frames (RFC 9113 §6): validates each frame and applies it to the connection and its
+//! streams.
 
 use bytes::Bytes;
 use http::StatusCode;
@@ -9,19 +10,19 @@ use crate::h2::frame::{self, Head, Reason, flag, kind, setting};
 use crate::h2::message::{Block, MessageError};
 use crate::h2::stream::Lost;
 
-/// CONTINUATION frames of one block: more than 60 KiB of headers need fewer, empty ones are an attack
-/// (CVE-2024-27316).
+/// Maximum number of CONTINUATION frames in one header block. 60 KiB of headers needs fewer, and floods of empty frames
+/// are an attack (CVE-2024-27316).
 const MAX_CONTINUATIONS: u32 = 16;
-/// A block's bytes as they come, beside the limit of what they mean: fields shrink when they are coded.
+/// Amount by which an encoded header block may exceed the decoded header size limit. Encoding normally shrinks fields.
 const BLOCK_OVERHEAD_BYTES: usize = 16 * 1024;
-/// Settings in one frame that are looked at; there are eight.
+/// Maximum number of entries in one SETTINGS frame. Only eight settings are defined.
 const MAX_SETTINGS: usize = 64;
 
 fn read_u32(payload: &[u8]) -> Option<u32> {
     Some(u32::from_be_bytes(payload.try_into().ok()?))
 }
 
-/// Takes padding off (§6.1). None when it is longer than what it pads.
+/// Strips padding (§6.1). Returns `None` if the padding is longer than the payload.
 fn unpadded<'a>(head: &Head, payload: &'a [u8]) -> Option<&'a [u8]> {
     if !head.has(flag::PADDED) {
         return Some(payload);
@@ -61,7 +62,7 @@ impl Connection {
                         "PRIORITY on stream 0",
                     ));
                 }
-                // Priorities were withdrawn (§5.3); a wrong length is an error still.
+                // Priorities are deprecated (§5.3), but a wrong frame length is still an error.
                 if payload.len() != 5 {
                     return Err(connection_error(
                         Reason::FRAME_SIZE_ERROR,
@@ -92,12 +93,12 @@ impl Connection {
             }
             kind::GOAWAY => self.goaway(head, payload),
             kind::WINDOW_UPDATE => self.window_update(head, payload),
-            // Extensions are passed over (§5.5).
+            // Unknown frame types are ignored (§5.5).
             _ => Ok(()),
         }
     }
 
-    /// A stream that nobody opened yet.
+    /// Returns true if the stream is idle, meaning that it has not been opened yet.
     fn is_idle(&self, stream_id: u32) -> bool {
         match self.role {
             Role::Server => stream_id.is_multiple_of(2) || stream_id > self.last_peer_stream,
@@ -115,7 +116,7 @@ impl Connection {
                 "DATA on stream 0 or an idle stream",
             ));
         }
-        // All of the payload counts, padding included (§6.9.1).
+        // The entire payload counts towards flow control, including padding (§6.9.1).
         let bytes = payload.len();
         self.replenish(bytes);
         let data = unpadded(head, payload).ok_or(connection_error(
@@ -148,7 +149,7 @@ impl Connection {
         }
         let kept = if stream.discards { 0 } else { data.len() };
         if kept > 0 {
-            // A copy: a piece must not hold all that was read with it.
+            // Copy the data, so that a queued chunk does not keep the whole read buffer alive.
             stream.queue(Bytes::copy_from_slice(data));
         }
         if head.has(flag::END_STREAM) {
@@ -162,7 +163,8 @@ impl Connection {
         Ok(())
     }
 
-    /// A frame of a stream that is over: expected where we have reset it, and as long as the peer may not know yet.
+    /// Handles a frame for a closed stream. It is ignored if the stream was reset locally and the peer may not have
+    /// seen the reset yet.
     fn closed_stream_frame(&mut self, stream_id: u32) -> Result<(), FrameError> {
         if self.role == Role::Client
             || self.resets.contains(&stream_id)
@@ -234,7 +236,8 @@ impl Connection {
         Ok(())
     }
 
-    /// A whole block of headers. It is read in any case: the tables must stay in step.
+    /// Handles a complete header block. It is always decoded, even for a closed stream, to keep the HPACK tables in
+    /// sync.
     fn block(&mut self, stream_id: u32, end_stream: bool, bytes: &[u8]) -> Result<(), FrameError> {
         let mut block = Block::new(self.options.limits);
         self.decoder
@@ -287,7 +290,7 @@ impl Connection {
         block: Block,
     ) -> Result<(), FrameError> {
         if self.goaway_sent.is_some_and(|last| stream_id > last) {
-            // Said so; the peer sends it elsewhere.
+            // The stream is above the GOAWAY's last stream ID, so the peer will retry it on another connection.
             return Ok(());
         }
         self.last_peer_stream = stream_id;
@@ -444,7 +447,8 @@ impl Connection {
         Ok(())
     }
 
-    /// The peer's streams have such a window from now on, those under way, too; it may become negative (§6.9.2).
+    /// Applies a new SETTINGS_INITIAL_WINDOW_SIZE to future and open streams. A stream's window may become negative
+    /// (§6.9.2).
     fn initial_window(&mut self, value: u32) -> Result<(), FrameError> {
         let overflow = connection_error(Reason::FLOW_CONTROL_ERROR, "flow-control window overflow");
         let value = i64::from(value);
@@ -506,7 +510,7 @@ impl Connection {
         if self.blocked.is_empty() {
             stream.wake();
         } else if !std::mem::replace(&mut stream.blocked, true) {
-            // It must not overtake the streams that already wait for the connection.
+            // Queue the stream so that it does not overtake those already waiting for the connection window.
             self.blocked.push(head.stream);
         }
         Ok(())
@@ -529,7 +533,7 @@ impl Connection {
             & frame::MAX_STREAM;
         self.goaway_received = true;
         if self.role == Role::Client {
-            // Those were not looked at, so they may be sent elsewhere (§6.8).
+            // Streams above the last stream ID were not processed, so they can be retried on another connection (§6.8).
             for (stream_id, stream) in &mut self.streams {
                 if *stream_id > last && stream.lost.is_none() {
                     stream.abort(Lost::Refused);

@@ -1,4 +1,4 @@
-//! Blocks of header fields, read.
+//! HPACK header block decoder.
 
 use std::collections::VecDeque;
 
@@ -6,54 +6,55 @@ use thiserror::Error;
 
 use super::{Entry, Field, Name, STATIC_ENTRIES, huffman};
 
-/// Integers of more octets than this are no length and no index of ours.
+/// Maximum number of continuation octets in an integer. No valid length or index needs more.
 const MAX_INTEGER_OCTETS: usize = 5;
-/// Literals of a block that are remembered, and the longest of them: a date has 24 octets.
+/// Limits of the literal cache: the number of literals per block and their encoded size. A date takes 24 octets.
 const MAX_CACHED_LITERALS: usize = 8;
 const MAX_CACHED_LITERAL_BYTES: usize = 64;
 
-/// Why a block cannot be read: the two tables differ from here on, so the connection ends (COMPRESSION_ERROR).
+/// The reason that a block cannot be decoded. The dynamic tables are then out of sync, so the connection fails with
+/// COMPRESSION_ERROR.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum DecodeError {
-    /// It ends within a field.
+    /// The block ends in the middle of a field.
     #[error("the block ends within a field")]
     Truncated,
-    /// An integer beyond any bound.
+    /// An integer is too large.
     #[error("an integer is too large")]
     Integer,
-    /// An index that no table has.
+    /// An index is outside both tables.
     #[error("a table index is out of range")]
     Index,
-    /// Not a string in the Huffman code.
+    /// A string is not valid Huffman code.
     #[error("a string has an invalid Huffman encoding")]
     Huffman,
-    /// A table larger than we allow, or a change of its size after a field.
+    /// A table size update exceeds the limit or follows a field.
     #[error("a table size update is too large or follows a field")]
     TableSize,
 }
 
-/// Reads the blocks of one direction of a connection.
+/// HPACK decoder for one direction of a connection.
 #[derive(Debug)]
 pub struct Decoder {
     table: VecDeque<Entry>,
     bytes: usize,
-    /// What the peer chose.
+    /// Current maximum table size, chosen by the peer.
     max_bytes: usize,
-    /// What we allow.
+    /// Local upper limit for `max_bytes`.
     limit_bytes: usize,
     text: Vec<u8>,
-    /// The first literals of the last block. Some servers spell the same fields out in every one.
+    /// Cache of the first literals of the previous block. Some servers repeat the same literals in every block.
     literals: Vec<Literal>,
 }
 
-/// A literal as it came; what it means is kept once it has come twice.
+/// A literal field as encoded. Its parsed entry is cached once it has been received twice.
 #[derive(Debug, Default)]
 struct Literal {
     octets: Vec<u8>,
     entry: Option<Entry>,
 }
 
-/// An integer with a prefix of so many bits (RFC 7541 §5.1).
+/// Decodes an integer with a prefix of `prefix` bits (RFC 7541 §5.1).
 fn integer(block: &mut &[u8], prefix: u32) -> Result<usize, DecodeError> {
     let (first, mut rest) = block.split_first().ok_or(DecodeError::Truncated)?;
     let mask = (1_usize << prefix) - 1;
@@ -77,7 +78,7 @@ fn integer(block: &mut &[u8], prefix: u32) -> Result<usize, DecodeError> {
     Ok(value)
 }
 
-/// A string, put into `out` where it is coded; otherwise it is borrowed from the block.
+/// Decodes a string. A Huffman-coded string is written to `out`, and a plain one is borrowed from the block.
 fn string<'a, 'b: 'a>(block: &mut &'b [u8], out: &'a mut Vec<u8>) -> Result<&'a [u8], DecodeError> {
     let is_huffman = block.first().ok_or(DecodeError::Truncated)? & 0x80 != 0;
     let length = integer(block, 7)?;
@@ -95,7 +96,7 @@ fn string<'a, 'b: 'a>(block: &mut &'b [u8], out: &'a mut Vec<u8>) -> Result<&'a 
 }
 
 impl Decoder {
-    /// With a table of at most so many bytes.
+    /// Creates a decoder whose dynamic table is limited to `limit_bytes`.
     #[must_use]
     pub fn new(limit_bytes: usize) -> Self {
         Self {
@@ -141,11 +142,11 @@ impl Decoder {
         }
     }
 
-    /// Reads a whole block. `take` gets each field with its bytes (name, value and overhead). Memory is bounded by
-    /// the block and the table, whatever the fields add up to.
+    /// Decodes a complete block, calling `take` with each field and its size (name, value and overhead). Memory use is
+    /// bounded by the block and the table, regardless of the decoded size.
     ///
     /// # Errors
-    /// When the tables of both sides differ from here on.
+    /// Fails if the block is invalid, which leaves the dynamic tables out of sync.
     pub fn decode(
         &mut self,
         block: &[u8],
@@ -177,7 +178,7 @@ impl Decoder {
                 } else {
                     self.cached_literal(&mut block, 4, &mut literals)?
                 };
-                // Who passes it on keeps it out of tables, too (RFC 7541 §6.2.3).
+                // An intermediary must also forward a never-indexed field as never-indexed (RFC 7541 §6.2.3).
                 if never && let Field::Header(_, value) = &mut entry.field {
                     value.set_sensitive(true);
                 }
@@ -189,7 +190,7 @@ impl Decoder {
         Ok(())
     }
 
-    /// A literal, after so many others of its block.
+    /// Decodes a literal through the literal cache. `position` counts the literals already seen in this block.
     fn cached_literal(
         &mut self,
         block: &mut &[u8],
@@ -209,7 +210,7 @@ impl Decoder {
         }
         let entry = self.literal(block, prefix)?;
         let octets = &start[..start.len() - block.len()];
-        // A name from the dynamic table is another one next time.
+        // A dynamic table index may refer to a different name next time, so such literals are not cached.
         let cacheable = integer(&mut &*octets, prefix)? <= STATIC_ENTRIES.len();
         if at < MAX_CACHED_LITERALS && octets.len() <= MAX_CACHED_LITERAL_BYTES && cacheable {
             if self.literals.len() <= at {
@@ -239,7 +240,7 @@ impl Decoder {
         })
     }
 
-    /// Gives back what only a block under way needs.
+    /// Frees the scratch buffer that is needed only while decoding.
     pub fn release_buffers(&mut self) {
         self.text = Vec::new();
     }
@@ -265,7 +266,7 @@ mod tests {
     fn literal_cache_tracks_dynamic_table() {
         let mut decoder = Decoder::new(4096);
         let mut one = |block: &[u8]| fields(&mut decoder, block).unwrap().pop().unwrap();
-        // `server` by the static table, entering the dynamic one.
+        // A literal with the static name `server`, added to the dynamic table.
         for value in ["a", "a", "a", "b", "a"] {
             assert_eq!(
                 one(&[0x76, 1, value.as_bytes()[0]]),
@@ -273,7 +274,7 @@ mod tests {
             );
             assert_eq!(one(&[0xbe]), header("server", value));
         }
-        // By the name of the newest row.
+        // A literal that takes its name from the newest dynamic entry.
         for _ in 0..3 {
             assert_eq!(one(&[0x0f, 0x2f, 1, b'v']), header("server", "v"));
         }
@@ -334,7 +335,7 @@ mod tests {
             fields(&mut decoder, &literal("a", "b")).expect("block");
         }
         assert_eq!(decoder.bytes, 68);
-        // The size of one entry.
+        // Shrink the table to the size of one entry.
         fields(&mut decoder, &[0x20 | 31, 3]).expect("block");
         assert_eq!((decoder.bytes, decoder.table.len()), (34, 1));
         // An entry larger than the table empties it.
@@ -354,7 +355,7 @@ mod tests {
             (&[0xbe], DecodeError::Index),
             (&[0x40, 0x03, b'a'], DecodeError::Truncated),
             (&[0x7f], DecodeError::Truncated),
-            // 4097 bytes of table; a change after a field.
+            // A table size of 4097 bytes, and a size update after a field.
             (&[0x3f, 0xe2, 0x1f], DecodeError::TableSize),
             (&[0x82, 0x20], DecodeError::TableSize),
             (&[0x40, 0x81, 0x00, 0x00], DecodeError::Huffman),
@@ -378,7 +379,7 @@ mod tests {
                 .all(|field| matches!(field, Field::Malformed(_)))
         );
         assert_eq!(decoder.bytes, 34 + 35);
-        // The second one's name, with a value that is right.
+        // Reuse the second entry's name with a valid value.
         block = vec![0x40 | 62, 1, b'v'];
         assert_eq!(
             fields(&mut decoder, &block).expect("block"),

@@ -1,5 +1,5 @@
-//! Blocks of header fields, written. A field enters the dynamic table when it comes for the second time: what is
-//! different in each message (lengths, request identifiers) would only push out what is not.
+//! HPACK header block encoder. A field enters the dynamic table only on its second occurrence, so that values that
+//! differ in every message (lengths, request IDs) do not evict reusable ones.
 
 use std::collections::VecDeque;
 
@@ -7,11 +7,11 @@ use http::{HeaderName, HeaderValue, Method, StatusCode};
 
 use super::{FIELD_OVERHEAD_BYTES, STATIC, TABLE_BYTES, huffman};
 
-/// Fields that are remembered as seen once.
+/// Number of hash slots that record fields that have occurred once.
 const SEEN_SLOTS: usize = 64;
-/// Fields of a block whose rows are remembered.
+/// Number of fields per block whose table positions are remembered for the next block.
 const PREDICTED_FIELDS: usize = 32;
-/// Longer values stay out of the table: a few would take all of it.
+/// Maximum length of an indexed value. A few longer ones would fill the table.
 const MAX_INDEXED_BYTES: usize = 512;
 
 #[derive(Debug)]
@@ -26,23 +26,24 @@ impl Row {
     }
 }
 
-/// Writes the blocks of one direction of a connection.
+/// HPACK encoder for one direction of a connection.
 #[derive(Debug)]
 pub struct Encoder {
-    /// Newest first; the hash of each beside it, so that a search reads little.
+    /// Hash of each dynamic table row, newest first. The hashes are stored separately to keep lookups cache-friendly.
     hashes: VecDeque<u32>,
     rows: VecDeque<Row>,
     bytes: usize,
     max_bytes: usize,
-    /// The least and the last size that the peer is to be told of.
+    /// Pending table size update: the smallest and the latest size to signal to the peer.
     resized: Option<(usize, usize)>,
     seen: [u32; SEEN_SLOTS],
-    /// The row of each field of the last block: the next has mostly the same, in the same order.
+    /// Table position of each field in the previous block. The next block usually has the same fields in the same
+    /// order.
     order: [u8; PREDICTED_FIELDS],
     fields: usize,
 }
 
-/// Folds octets into a hash, eight at a time.
+/// Mixes bytes into a hash, eight at a time.
 fn fold(hash: u64, octets: &[u8]) -> u64 {
     const FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
     let mix = |hash: u64, word: u64| (hash.rotate_left(5) ^ word).wrapping_mul(FACTOR);
@@ -53,7 +54,7 @@ fn fold(hash: u64, octets: &[u8]) -> u64 {
         rest = after;
     }
     let last = match octets.last_chunk() {
-        // Some octets twice: cheaper than copying what is left.
+        // Hashing some bytes twice is cheaper than copying the remainder.
         Some(word) => u64::from_le_bytes(*word),
         None => rest
             .iter()
@@ -63,11 +64,11 @@ fn fold(hash: u64, octets: &[u8]) -> u64 {
 }
 
 fn hash(name: &[u8], value: &[u8]) -> u32 {
-    // The upper half depends on every octet. 0 stands for nothing seen.
+    // The upper half depends on every byte. The low bit is set because 0 marks an empty slot.
     ((fold(fold(0, name), value) >> 32) as u32) | 1
 }
 
-/// An integer with a prefix of so many bits; `pattern` is what stands before them.
+/// Encodes an integer with a prefix of `prefix` bits. `pattern` supplies the bits above the prefix.
 #[inline]
 fn put_integer(out: &mut Vec<u8>, pattern: u8, prefix: u32, value: usize) {
     let mask = (1_usize << prefix) - 1;
@@ -89,7 +90,7 @@ fn put_string(out: &mut Vec<u8>, text: &[u8]) {
     out.extend_from_slice(text);
 }
 
-/// A string in the Huffman code, where that is shorter.
+/// Encodes a string, with Huffman coding if that is shorter.
 fn put_huffman(out: &mut Vec<u8>, text: &[u8]) {
     let coded = huffman::encoded_bytes(text);
     if coded >= text.len() {
@@ -99,7 +100,7 @@ fn put_huffman(out: &mut Vec<u8>, text: &[u8]) {
     huffman::encode(text, out);
 }
 
-/// Where the static table has this name first.
+/// Returns the first static table index that has this name.
 fn static_name(name: &[u8]) -> Option<usize> {
     let found = match name {
         b"accept-charset" => 15,
@@ -153,8 +154,8 @@ fn static_name(name: &[u8]) -> Option<usize> {
     Some(found)
 }
 
-/// What short secrets must not be found out by trying what a table compresses (RFC 7541 §7.1.3), and what is different
-/// in most messages.
+/// Returns true if a field must not be indexed: short secrets, which could be guessed by probing the compression (RFC
+/// 7541 §7.1.3), and long values.
 fn skip_indexing(name: &[u8], value: &[u8]) -> bool {
     const SECRET_BYTES: usize = 20;
     match name {
@@ -164,7 +165,7 @@ fn skip_indexing(name: &[u8], value: &[u8]) -> bool {
 }
 
 impl Encoder {
-    /// With the protocol's default table.
+    /// Creates an encoder with the default table size.
     #[must_use]
     pub fn new() -> Self {
         Self {
@@ -179,7 +180,7 @@ impl Encoder {
         }
     }
 
-    /// The peer allows a table of so many bytes; more than the default is not used.
+    /// Applies the peer's SETTINGS_HEADER_TABLE_SIZE, capped at the default size.
     pub fn set_max_table_size(&mut self, bytes: usize) {
         let bytes = bytes.min(TABLE_BYTES);
         if bytes == self.max_bytes && self.resized.is_none() {
@@ -201,7 +202,7 @@ impl Encoder {
         }
     }
 
-    /// Begins a block: tells of the table's new size, where there is one.
+    /// Starts a block and emits any pending table size update.
     pub fn begin(&mut self, out: &mut Vec<u8>) {
         self.fields = 0;
         if let Some((least, last)) = self.resized.take() {
@@ -212,7 +213,7 @@ impl Encoder {
         }
     }
 
-    /// `:status`
+    /// Encodes the `:status` pseudo-header.
     pub fn status(&mut self, out: &mut Vec<u8>, status: StatusCode) {
         let index = match status.as_u16() {
             200 => 8,
@@ -227,7 +228,7 @@ impl Encoder {
         put_integer(out, 0x80, 7, index);
     }
 
-    /// `:method`
+    /// Encodes the `:method` pseudo-header.
     pub fn method(&mut self, out: &mut Vec<u8>, method: &Method) {
         match *method {
             Method::GET => put_integer(out, 0x80, 7, 2),
@@ -236,17 +237,17 @@ impl Encoder {
         }
     }
 
-    /// `:scheme`
+    /// Encodes the `:scheme` pseudo-header.
     pub fn scheme(&mut self, out: &mut Vec<u8>, https: bool) {
         put_integer(out, 0x80, 7, if https { 7 } else { 6 });
     }
 
-    /// `:authority`
+    /// Encodes the `:authority` pseudo-header.
     pub fn authority(&mut self, out: &mut Vec<u8>, authority: &[u8]) {
         self.field(out, b":authority", Some(1), authority);
     }
 
-    /// `:path`
+    /// Encodes the `:path` pseudo-header.
     pub fn path(&mut self, out: &mut Vec<u8>, path: &[u8]) {
         if path == b"/" {
             put_integer(out, 0x80, 7, 4);
@@ -255,7 +256,7 @@ impl Encoder {
         }
     }
 
-    /// A header.
+    /// Encodes a regular header.
     pub fn header(&mut self, out: &mut Vec<u8>, name: &HeaderName, value: &HeaderValue) {
         let name = name.as_str().as_bytes();
         if value.is_sensitive() {
@@ -316,8 +317,8 @@ impl Encoder {
     }
 }
 
-/// A field that enters no table. It is not coded: what is different in each message is random mostly, which the code
-/// makes little shorter, at several times the cost for both sides.
+/// Encodes a literal that is not indexed. It is not Huffman-coded: values that differ in every message are mostly
+/// random, so coding would save little and cost both sides several times as much.
 fn literal(
     out: &mut Vec<u8>,
     pattern: u8,

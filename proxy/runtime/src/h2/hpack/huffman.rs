@@ -1,6 +1,6 @@
-//! HPACK's Huffman code (RFC 7541, Appendix B). It is canonical: the lengths of its codes say all.
+//! HPACK Huffman coding (RFC 7541, Appendix B). The code is canonical, so it is fully determined by its code lengths.
 
-/// Bits of each octet's code; the last is the end of the string, which never occurs in one.
+/// Code length in bits for each byte value. The last entry is EOS, which must not occur in a string.
 const LENGTHS: [u8; 257] = [
     13, 23, 28, 28, 28, 28, 28, 28, 28, 24, 30, 28, 28, 30, 28, 28, // 0
     28, 28, 28, 28, 28, 28, 30, 28, 28, 28, 28, 28, 28, 28, 28, 28, // 16
@@ -25,15 +25,16 @@ const LONGEST: usize = 30;
 const EOS: u16 = 256;
 
 struct Tables {
-    /// The code of each octet, in its low bits.
+    /// The code of each symbol, right-aligned.
     codes: [u32; 257],
-    /// What the next eight bits begin with, and how many of them it takes; 0 when it takes more than eight.
+    /// Lookup table indexed by the next eight bits: the symbol and its code length, or length 0 if the code is longer
+    /// than eight bits.
     short: [(u8, u8); 256],
-    /// The first code of each length, how many there are, and where they are in `order`.
+    /// For each code length: the first code, the number of codes, and their start index in `order`.
     first: [u32; LONGEST + 1],
     count: [u32; LONGEST + 1],
     start: [u16; LONGEST + 1],
-    /// Octets by code.
+    /// Symbols sorted by code.
     order: [u16; 257],
 }
 
@@ -76,7 +77,7 @@ const fn tables() -> Tables {
         code <<= 1;
         length += 1;
     }
-    // A whole code uses up every combination of bits.
+    // A complete prefix code uses every bit pattern.
     assert!(
         code as u64 == 1 << (LONGEST + 1),
         "the Huffman code is incomplete"
@@ -86,13 +87,13 @@ const fn tables() -> Tables {
 
 static TABLES: Tables = tables();
 
-/// Decodes a string onto `out`; none when it is not one.
+/// Decodes a string and appends it to `out`. Returns `None` if the encoding is invalid.
 #[must_use]
 pub fn decode(input: &[u8], out: &mut Vec<u8>) -> Option<()> {
     // No code is shorter than five bits.
     out.reserve(input.len() * 8 / 5);
     let mut rest = input;
-    // The bits that were read and not used, at the upper end, and how many.
+    // Unconsumed bits, left-aligned, and their count.
     let (mut window, mut bits) = (0_u64, 0_u32);
     loop {
         if bits <= 32 {
@@ -125,12 +126,12 @@ pub fn decode(input: &[u8], out: &mut Vec<u8>) -> Option<()> {
     }
 }
 
-/// What is left is less than an octet of ones (RFC 7541 §5.2).
+/// Checks that the remaining bits are valid padding: fewer than eight, all ones (RFC 7541 §5.2).
 fn padding(window: u64, bits: u32) -> Option<()> {
     (bits < 8 && window.leading_ones() == bits).then_some(())
 }
 
-/// A code longer than eight bits.
+/// Decodes a code longer than eight bits.
 fn long(window: u64) -> Option<(u16, u32)> {
     for length in 9..=LONGEST {
         let code = u32::try_from(window >> (64 - length)).ok()?;
@@ -144,7 +145,7 @@ fn long(window: u64) -> Option<(u16, u32)> {
     None
 }
 
-/// How many octets a string takes encoded.
+/// Returns the encoded length of a string in bytes.
 #[must_use]
 pub fn encoded_bytes(input: &[u8]) -> usize {
     let bits: usize = input
@@ -154,7 +155,7 @@ pub fn encoded_bytes(input: &[u8]) -> usize {
     bits.div_ceil(8)
 }
 
-/// Encodes a string onto `out`.
+/// Encodes a string and appends it to `out`.
 pub fn encode(input: &[u8], out: &mut Vec<u8>) {
     let mut window = 0_u64;
     let mut bits = 0;
@@ -213,7 +214,7 @@ mod tests {
     #[test]
     fn rejects_invalid_encodings() {
         let mut out = Vec::new();
-        // The end of the string in a string; padding of an octet and of zeros; half a code.
+        // EOS inside a string, a full byte of padding, zero padding, and a truncated code.
         for input in [
             &[0xff, 0xff, 0xff, 0xff][..],
             &[0x64, 0x02, 0xff],

@@ -1,3 +1,5 @@
+//! Tests for the tunnel relay: data integrity, byte counts, errors and idle timeouts.
+
 use std::cell::Cell;
 
 use rand::{Rng as _, RngCore as _, SeedableRng as _};
@@ -19,7 +21,7 @@ impl ByteCounter for Counted {
     }
 }
 
-/// A tunnel, and those at its two ends.
+/// A tunnel with a client and a server at its ends.
 struct TestTunnel {
     client: TcpStream,
     server: TcpStream,
@@ -45,7 +47,7 @@ fn lent() -> usize {
 }
 
 impl TestTunnel {
-    /// One that the relay has.
+    /// Creates a tunnel and exchanges messages until it is lent to the relay.
     async fn lent(idle_timeout: Option<Duration>) -> TestTunnel {
         let ((first, client), (second, server)) = (side().await, side().await);
         let counted = Counted::default();
@@ -71,7 +73,7 @@ impl TestTunnel {
         assert_eq!(self.client.read_u16().await.unwrap(), 2);
     }
 
-    /// Bytes that were read from each end, counted or not.
+    /// Returns the bytes read from each end, including those not yet counted.
     fn read(&self) -> (u64, u64) {
         let relay = RELAY.with_borrow(Weak::upgrade).unwrap();
         let ((forward, backward), pair) = (self.counted.0.get(), &relay.pairs.borrow()[0]);
@@ -79,7 +81,8 @@ impl TestTunnel {
     }
 }
 
-/// Writes in pieces of up to `most` bytes and ends, while the other end reads, from the start or only when nothing fits any more.
+/// Writes random data in chunks of random size and then closes, while the other end starts reading either immediately
+/// or only after the buffers have filled. Returns the number of bytes.
 async fn transfer(
     mut from: impl tokio::io::AsyncWrite + Unpin,
     mut to: impl tokio::io::AsyncRead + Unpin,

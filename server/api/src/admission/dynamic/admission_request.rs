@@ -1,4 +1,5 @@
-//! A write as webhooks and policies are shown it: as an AdmissionRequest, and in the version that their rules name.
+//! Builds the AdmissionRequest for webhooks and policies, with the objects converted to the API version that their
+//! rules name.
 
 use serde_json::{Value, json};
 use trireme_model::admission::{Constraints, Request};
@@ -19,13 +20,13 @@ fn operation(review: &Review<'_>) -> &'static str {
     }
 }
 
-/// Such as `scale`, whose objects have a type of their own.
+/// Returns true if the request is for a subresource with its own kind, such as `scale`.
 fn has_own_type(review: &Review<'_>) -> bool {
     let subresource = review.write.target.subresource;
     subresource.is_some_and(|subresource| subresource.answer.is_some())
 }
 
-/// The kind that the request names, and the others in whose form the same objects are served.
+/// Returns the requested kind and all other API versions that serve the same objects.
 pub(super) fn kinds(review: &Review<'_>) -> Vec<Kind> {
     review
         .context()
@@ -34,7 +35,7 @@ pub(super) fn kinds(review: &Review<'_>) -> Vec<Kind> {
         .versions_of(&review.write.target.kind)
 }
 
-/// The name for messages, where the server may not have drawn one yet.
+/// Returns the object name for error messages, or `generateName` if no name has been generated yet.
 pub(super) fn display_name<'a>(review: &'a Review<'_>) -> &'a str {
     match review.name() {
         "" => meta::generate_name(review.object()),
@@ -42,7 +43,7 @@ pub(super) fn display_name<'a>(review: &'a Review<'_>) -> &'a str {
     }
 }
 
-/// The namespace that the request is about: its own, where it is one.
+/// Returns the request's namespace. For a Namespace object, this is its own name.
 fn namespace<'a>(review: &'a Review<'_>) -> &'a str {
     match *review.kind() == *NAMESPACE {
         true => review.name(),
@@ -50,7 +51,8 @@ fn namespace<'a>(review: &'a Review<'_>) -> &'a str {
     }
 }
 
-/// The namespace as an object: the one that is written if it is one. None for what is in no namespace.
+/// Returns the Namespace object of the request: the written object if it is itself a Namespace, and `None` for other
+/// cluster-scoped kinds.
 pub(super) fn namespace_object(review: &Review<'_>) -> Result<Option<Value>, Status> {
     if *review.kind() == *NAMESPACE {
         let written = match review.object().is_null() {
@@ -67,7 +69,7 @@ pub(super) fn namespace_object(review: &Review<'_>) -> Result<Option<Value>, Sta
     Ok(Some(found.unwrap_or_else(|| json!({"metadata": {}}))))
 }
 
-/// Whether rules mean this request, without a look at any labels.
+/// Returns true if the resource rules match the request. Label selectors are not evaluated.
 pub(super) fn matches_rules(
     constraints: &Constraints,
     review: &Review<'_>,
@@ -84,7 +86,8 @@ fn request<'a>(review: &'a Review<'_>) -> Request<'a> {
     }
 }
 
-/// The kind as which somebody wants to see this request, if he does. The error says why that cannot be said.
+/// Returns the API version in which a webhook or policy receives the request, or `None` if its rules or selectors do
+/// not match. Fails if a selector cannot be evaluated.
 pub(super) fn matching_kind<'a>(
     constraints: &Constraints,
     review: &Review<'_>,
@@ -103,17 +106,17 @@ pub(super) fn matching_kind<'a>(
     Ok(selected.then_some(kind))
 }
 
-/// What webhooks and expressions are shown.
+/// The input to admission webhooks and CEL expressions.
 pub(super) struct AdmissionSubject {
-    /// The kind whose form the objects have.
+    /// The kind and API version to which the objects were converted.
     pub kind: Kind,
-    /// An AdmissionRequest without its objects and uid.
+    /// The AdmissionRequest, without `object`, `oldObject` and `uid`.
     pub request: Value,
-    /// Null for deletions.
+    /// The new object. Null for a delete.
     pub object: Value,
-    /// Null for what is created.
+    /// The existing object. Null for a create.
     pub old_object: Value,
-    /// The objects are of a type of their own, such as Scale.
+    /// True if the objects have a subresource-specific kind, such as Scale.
     pub has_own_type: bool,
 }
 
@@ -132,7 +135,7 @@ impl AdmissionSubject {
         })
     }
 
-    /// Puts a changed object into the review.
+    /// Converts a mutated object back to the internal version and stores it in the review.
     pub async fn write_back(
         &self,
         review: &mut Review<'_>,
@@ -147,7 +150,7 @@ impl AdmissionSubject {
             return Ok(());
         }
         let working_kind = review.write.kind.clone();
-        // What is no field of the kind is left out, as when it is written by anybody else.
+        // Prune unknown fields, as for any other write.
         schema::check(&self.kind, &mut object, schema::FieldValidation::Ignore)?;
         if working_kind.is_from_crd() {
             let mut objects = [object];
@@ -162,7 +165,7 @@ impl AdmissionSubject {
     }
 }
 
-/// An object in the form of `kind`.
+/// Converts an object to the API version of `kind`.
 async fn convert_for_admission(
     review: &Review<'_>,
     kind: &Kind,
@@ -191,7 +194,7 @@ async fn convert_for_admission(
     Ok(object)
 }
 
-/// The body of an act with its type, which clients may leave out.
+/// Sets `apiVersion` and `kind` on the body of an action subresource, since clients may omit them.
 fn with_type_meta(review: &Review<'_>, mut body: Value) -> Value {
     let target = review.write.target;
     if let (Some(subresource), true) = (target.subresource, body.is_object()) {

@@ -1,4 +1,4 @@
-//! What expressions learn when they ask who may do what.
+//! Implements the `authorizer` variable of admission CEL expressions.
 
 use std::fmt;
 
@@ -8,10 +8,10 @@ use crate::auth::authorize::Authorizer;
 use crate::request::attributes::Attributes;
 use crate::request::identity::Identity;
 
-/// Answers as this server's authorizer does.
+/// Answers CEL authorization checks with this server's authorizer.
 pub(super) struct RequestAuthorizer<'a> {
     pub authorizer: &'a Authorizer,
-    /// Who sent the request.
+    /// The user who sent the request.
     pub identity: &'a Identity,
 }
 
@@ -26,7 +26,7 @@ impl CelAuthorizer for RequestAuthorizer<'_> {
         let account = check.account.as_ref();
         let account = account.map(|(space, name)| Identity::of_service_account(space, name, ""));
         let identity = account.as_ref().unwrap_or(self.identity);
-        // Roles know no selectors.
+        // RBAC does not use field or label selectors.
         let attributes = Attributes {
             verb: &check.verb,
             group: &check.group,

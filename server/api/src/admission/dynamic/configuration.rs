@@ -1,4 +1,4 @@
-//! Who is registered now.
+//! Watches admission webhook configurations, policies and bindings, and publishes the active set.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,54 +21,55 @@ use trireme_state::{Event, EventKind, KeyValue, Revision};
 use super::webhook::Webhook;
 use crate::storage::store::{self, Freshness, Store};
 
-/// Webhook configurations, policies and bindings are kept under it.
+/// Storage key prefix of webhook configurations, policies and bindings.
 const PREFIX: &str = "/registry/admissionregistration.k8s.io/";
-/// How long a request waits for this server to ask whom it has just registered: the table is at most a watch event behind.
+/// How long a write to an admission configuration waits for it to take effect on this server. The table lags by at most
+/// one watch event.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A policy, with what is particular to its sort.
+/// An admission policy. `Rules` holds the mutating or validating part.
 pub(super) struct Policy<Rules> {
     pub name: String,
     pub fail_closed: bool,
     pub constraints: Constraints,
-    /// `apiVersion` and `kind` of its parameters; null without any.
+    /// The `apiVersion` and `kind` of the policy's parameters. Null if it has none.
     pub param_kind: Value,
     pub rules: Rules,
 }
 
-/// Where a policy holds.
+/// A policy binding, which selects the resources to which a policy applies.
 pub(super) struct Binding {
     pub name: String,
     pub constraints: Constraints,
     pub param_ref: Value,
-    /// What is done about a refusal: `Deny`, `Warn`, `Audit`.
+    /// The `validationActions` for a failed validation: `Deny`, `Warn` or `Audit`.
     pub actions: Vec<String>,
 }
 
-/// A policy that is in force somewhere.
+/// A policy with at least one binding.
 pub(super) struct BoundPolicy<Rules> {
     pub policy: Arc<Policy<Rules>>,
     pub bindings: Vec<Arc<Binding>>,
 }
 
-/// All that writes are held against, in the order of their names.
+/// All active admission webhooks and policies, sorted by name.
 #[derive(Default)]
 pub(super) struct Table {
-    /// Webhooks that may change objects.
+    /// Mutating admission webhooks.
     pub mutating_webhooks: Vec<Arc<Webhook>>,
-    /// Webhooks that may only refuse them.
+    /// Validating admission webhooks.
     pub validating_webhooks: Vec<Arc<Webhook>>,
     pub mutating_policies: Vec<BoundPolicy<Mutating>>,
     pub validating_policies: Vec<BoundPolicy<Validating>>,
 }
 
-/// What one object registers.
+/// One parsed admissionregistration.k8s.io object.
 enum Entry {
     MutatingWebhooks(Vec<Arc<Webhook>>),
     ValidatingWebhooks(Vec<Arc<Webhook>>),
     MutatingPolicy(Arc<Policy<Mutating>>),
     ValidatingPolicy(Arc<Policy<Validating>>),
-    /// With the sort and the name of the policy.
+    /// A binding, with the kind and name of the policy that it refers to.
     Binding(&'static Kind, String, Arc<Binding>),
 }
 
@@ -191,13 +192,13 @@ type Published = (Arc<Table>, Revision);
 pub(crate) struct DynamicConfig {
     store: Store,
     published: watch::Receiver<Published>,
-    /// This server has all that was registered at some moment since it started.
+    /// True once this server has caught up with the cluster's admission configuration at least once since it started.
     synced: AtomicBool,
     _watcher: AbortOnDropHandle<()>,
 }
 
 impl DynamicConfig {
-    /// Reads what this replica has, and then follows it.
+    /// Loads the configuration from the local replica and starts watching it.
     pub fn start(store: Store) -> DynamicConfig {
         let (sender, published) = watch::channel(Published::default());
         let watcher = ConfigWatcher {
@@ -216,7 +217,8 @@ impl DynamicConfig {
         self.published.borrow().0.clone()
     }
 
-    /// Before the first write: a server that was away does not let pass what others have learned to refuse meanwhile.
+    /// Catches up with the admission configuration before the first write, so that a server that was offline does not
+    /// admit requests that newer configuration rejects.
     pub async fn initial_sync(&self) -> Result<(), Status> {
         if self.synced.load(Ordering::Relaxed) {
             return Ok(());
@@ -230,7 +232,7 @@ impl DynamicConfig {
         Ok(())
     }
 
-    /// Waits until the table has what was written of it at `revision`.
+    /// Waits until the table reflects the configuration written at `revision`.
     pub async fn wait_for_revision(&self, revision: Revision) {
         let mut published = self.published.clone();
         let synced = published.wait_for(|(_, reached)| *reached >= revision);
@@ -266,7 +268,7 @@ impl ConfigWatcher {
 impl store::WatchCache for ConfigWatcher {
     const DESCRIPTION: &'static str = "admission webhooks and policies";
 
-    /// What did not change is kept, with what is known of it.
+    /// Reloads the configuration. Unchanged entries are kept with their runtime state.
     fn reload(&mut self, store: &Store) -> Result<Revision, String> {
         let (kvs, revision) = store.read_prefix(PREFIX).map_err(|status| status.message)?;
         self.entries

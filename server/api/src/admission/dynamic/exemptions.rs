@@ -1,8 +1,8 @@
-//! What passes a webhook that does not answer, whatever its failure policy says.
+//! Requests that bypass an unresponsive admission webhook, regardless of its `failurePolicy`.
 //!
-//! A webhook whose own pods are gone would otherwise keep itself, and with it the cluster, from coming back: its pods could
-//! not be made, nodes could not say that they live, and Services could not learn of new endpoints. A webhook that answers is
-//! asked about everything, and its refusals count.
+//! Without these exemptions, a webhook whose pods are gone would block its own recovery and that of the cluster: its
+//! pods could not be created, nodes could not send heartbeats, and Service endpoints could not be updated. A responsive
+//! webhook is still called for every request, and its rejections apply.
 
 use std::time::Duration;
 
@@ -15,16 +15,17 @@ use trireme_model::selector::LabelSelector;
 
 use crate::admission::review::{Operation, Review};
 
-/// How long a report of the cluster's own parts waits for a webhook: a node that is silent for ten seconds counts as lost.
+/// Webhook timeout for essential writes by system components. A node is considered lost after ten seconds without a
+/// heartbeat.
 const ESSENTIAL_WRITE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long their other writes do: less than the client that they use.
+/// Webhook timeout for other writes by system components. Shorter than the timeout of their client.
 const SYSTEM_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Who has been waited for so long in vain hangs.
+/// A webhook is considered hung if a call to it fails after at least this long.
 pub(super) const HANG_THRESHOLD: Duration = Duration::from_secs(1);
-/// So long after that the cluster's own parts do not wait for it at all: controllers try again, and have other work.
+/// How long system components skip a hung webhook. Controllers retry later and have other work to do.
 pub(super) const SKIP_AFTER_HANG: Duration = Duration::from_secs(10);
 
-/// The longest that a write waits for a webhook which may take up to `limit`.
+/// Returns the effective timeout for calling a webhook whose configured timeout is `limit`.
 pub(super) fn webhook_timeout(review: &Review<'_>, limit: Duration) -> Duration {
     match review.identity().is_system_component() {
         true if is_essential_write(review) => limit.min(ESSENTIAL_WRITE_TIMEOUT),
@@ -33,8 +34,8 @@ pub(super) fn webhook_timeout(review: &Review<'_>, limit: Duration) -> Duration 
     }
 }
 
-/// Whether the cluster's own parts say here how things are, or carry out what was admitted: bring a pod to its node, let an
-/// object go that somebody has deleted.
+/// Returns true if a system component is reporting status or completing an operation that was already admitted, such as
+/// binding a pod or finalizing a deleted object.
 pub(super) fn is_essential_write(review: &Review<'_>) -> bool {
     if !review.identity().is_system_component() {
         return false;
@@ -56,7 +57,7 @@ pub(super) fn is_essential_write(review: &Review<'_>) -> bool {
     }
 }
 
-/// Whether an object is deleted because its whole namespace is.
+/// Returns true if the object is being deleted because its namespace is terminating.
 fn is_namespace_cleanup(review: &Review<'_>) -> bool {
     if review.operation() != Operation::Delete || !review.kind().is_namespaced() {
         return false;
@@ -66,7 +67,8 @@ fn is_namespace_cleanup(review: &Review<'_>) -> bool {
     matches!(stored, Ok(Some(namespace)) if meta::deletion_timestamp(&namespace).is_some())
 }
 
-/// Whether a pod is made that would be the webhook. Who may make it could answer in the webhook's place anyway.
+/// Returns true if the request creates a pod that backs the webhook's Service. A user who can create such a pod could
+/// impersonate the webhook anyway.
 pub(super) fn creates_webhook_pod(review: &Review<'_>, client: &Value) -> bool {
     let service = &client["service"];
     let (namespace, name) = (&service["namespace"], &service["name"]);
@@ -85,7 +87,7 @@ pub(super) fn creates_webhook_pod(review: &Review<'_>, client: &Value) -> bool {
     };
     let selector = &service["spec"]["selector"];
     let labels = meta::labels(review.object());
-    // A Service without a selector leads to whatever somebody writes down.
+    // A Service without a selector has manually managed endpoints, so no pod is known to back it.
     selector
         .as_object()
         .is_some_and(|wanted| !wanted.is_empty())

@@ -1,4 +1,4 @@
-//! The objects that a policy gets as `params`, which its binding names.
+//! Resolves a policy binding's `paramRef` to the objects that the policy receives as `params`.
 
 use trireme_model::kinds::{Kind, NAMESPACE};
 use trireme_model::selector::LabelSelector;
@@ -9,7 +9,8 @@ use crate::admission::review::Review;
 use crate::conversion;
 use crate::storage::store::{Freshness, Store, Stored};
 
-/// One for each time that the policy is to be asked; null where it gets none. The error is one of its configuration.
+/// Returns one parameter object per policy evaluation, or a single null if the policy has no parameters. An error means
+/// that the policy or binding is misconfigured.
 pub(super) async fn resolve(
     review: &Review<'_>,
     param_kind: &Value,
@@ -62,7 +63,7 @@ async fn get_by_name(store: &Store, key: &str) -> Result<Vec<Stored>, String> {
     let read = || store.read(key).map_err(|status| status.message);
     let mut found = read()?;
     if found.is_none() {
-        // Somebody may just have made it on another server.
+        // The object may just have been created through another server.
         let caught_up = store.ensure_fresh(Freshness::Linearizable).await;
         caught_up.map_err(|status| status.message)?;
         found = read()?;

@@ -1,4 +1,4 @@
-//! Holds a write against the policies that are in force for it.
+//! Evaluates MutatingAdmissionPolicies and ValidatingAdmissionPolicies against a write.
 
 use serde_json::{Value, json};
 use trireme_model::admission::{AdmissionInput, Match, Mutating, PolicyOutcome, Validating};
@@ -11,28 +11,28 @@ use super::configuration::{Binding, BoundPolicy, Policy};
 use super::{exemptions, parameters};
 use crate::admission::review::Review;
 
-/// Failures that the audit is told of in one note.
+/// Maximum number of validation failures in one audit annotation.
 const MAX_AUDITED_FAILURES: usize = 50;
 const FAILURE_ANNOTATION: &str = "validation.policy.admission.k8s.io/validation_failure";
 
-/// One policy in one place with one parameter, about this write.
+/// One evaluation of a policy: a binding and one of its parameter objects.
 struct Evaluation<'a> {
     binding: &'a Binding,
     params: Value,
 }
 
-/// What there is to ask a policy about a write.
+/// All evaluations of one policy that a write requires.
 struct Evaluations<'a> {
-    /// As what the policy wants to see it; none where it is not about it.
+    /// The API version in which the policy receives the object. `None` if the policy does not match.
     kind: Option<Kind>,
     all: Vec<Evaluation<'a>>,
-    /// Faults of the configuration.
+    /// Configuration errors in the policy or its bindings.
     denials: Vec<Denial>,
 }
 
-/// Why a policy speaks against a write.
+/// A reason for a policy to deny a write.
 struct Denial {
-    /// Without one it is the policy itself that is wrong.
+    /// The binding's name. `None` if the policy itself is misconfigured.
     binding: Option<String>,
     message: String,
     reason: String,
@@ -97,7 +97,7 @@ fn misconfigured(binding: Option<&Binding>, error: &str) -> Denial {
     }
 }
 
-/// What expressions are told, as long as `read` needs it: nothing of it may be kept while somebody waits.
+/// Calls `read` with the CEL variables. They are scoped to the closure because they must not be held across an await.
 fn with_cel_variables<Found>(
     review: &Review<'_>,
     subject: &AdmissionSubject,
@@ -111,7 +111,7 @@ fn with_cel_variables<Found>(
         old_object: &subject.old_object,
         request: &subject.request,
         params,
-        // A namespace is in none.
+        // `namespaceObject` is null for cluster-scoped kinds, including Namespace.
         namespace: namespace.filter(|_| is_namespaced).unwrap_or(&Value::Null),
         authorizer: &RequestAuthorizer {
             authorizer: &review.context().authorizer,
@@ -120,7 +120,7 @@ fn with_cel_variables<Found>(
     })
 }
 
-/// Lets a policy change the object. False where it has nothing to do with it.
+/// Applies a mutating policy to the object. Returns false if the policy does not match.
 pub(super) async fn mutate(
     review: &mut Review<'_>,
     bound: &BoundPolicy<Mutating>,
@@ -199,16 +199,16 @@ pub(super) async fn mutate(
     Err(status)
 }
 
-/// What all policies together say of a write.
+/// The combined result of all validating policies for one write.
 #[derive(Default)]
 pub(super) struct Verdict {
-    /// The first refusal counts.
+    /// The first denial, which is returned to the client.
     denied: Option<Status>,
     failures: Vec<Value>,
 }
 
 impl Verdict {
-    /// Holds a write against one policy.
+    /// Evaluates one validating policy and records the result.
     pub async fn add(
         &mut self,
         review: &mut Review<'_>,
@@ -238,7 +238,7 @@ impl Verdict {
         Ok(())
     }
 
-    /// Does about a judgement what the binding says.
+    /// Applies the binding's `validationActions` to an evaluation result.
     fn apply_actions(
         &mut self,
         review: &mut Review<'_>,
@@ -313,7 +313,7 @@ impl Verdict {
         self.denied = Some(status);
     }
 
-    /// The answer to the request, as far as policies go.
+    /// Records audited failures and returns the first denial, if any.
     pub fn finish(mut self, review: &mut Review<'_>) -> Result<(), Status> {
         if !self.failures.is_empty() {
             self.failures.truncate(MAX_AUDITED_FAILURES);

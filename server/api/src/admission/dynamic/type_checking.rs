@@ -1,5 +1,5 @@
-//! Tells who writes a policy where its expressions do not fit the kinds that it names: in its status, as Kubernetes'
-//! controller does, and here at once.
+//! Type-checks the expressions of a ValidatingAdmissionPolicy against the kinds that it matches, and writes the
+//! warnings to its status. Kubernetes does this in a controller; here it happens during the write.
 
 use serde_json::json;
 use trireme_model::admission::check_types;

@@ -1,4 +1,4 @@
-//! Asks one webhook about one write.
+//! Calls one admission webhook and validates its response.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -19,38 +19,38 @@ use crate::admission::review::{Feedback, Review};
 use crate::egress::webhook;
 
 const REVIEW: &str = "AdmissionReview";
-/// Where a configuration does not say how long to wait: only one that was restored from elsewhere.
+/// Timeout for a webhook without `timeoutSeconds`. Only configurations restored from another cluster lack the field.
 const DEFAULT_TIMEOUT_SECONDS: u64 = 10;
 
-/// An entry of a webhook configuration.
+/// One webhook of a MutatingWebhookConfiguration or ValidatingWebhookConfiguration.
 pub(super) struct Webhook {
     pub name: String,
     pub constraints: Constraints,
-    /// Whether it wants to see what others have changed after it.
+    /// True if `reinvocationPolicy` is `IfNeeded`.
     pub reinvoke: bool,
     conditions: Conditions,
     client: Value,
     fail_closed: bool,
-    /// Whether it does nothing when it is asked for a dry run.
+    /// True if the webhook has no side effects on a dry run.
     supports_dry_run: bool,
     timeout: Duration,
-    /// Of the AdmissionReview that it reads.
+    /// The AdmissionReview version that the webhook accepts.
     version: &'static str,
     health: Mutex<Health>,
 }
 
-/// How it has answered last.
+/// The outcome of the most recent call to a webhook.
 #[derive(Default)]
 struct Health {
     failing: bool,
-    /// When it was last waited for in vain.
+    /// When the last call hung, if it did.
     hung_at: Option<Instant>,
 }
 
-/// What a webhook has said.
+/// A webhook's parsed response.
 pub(super) struct WebhookResponse {
     pub remarks: Feedback,
-    /// What it makes of the object as it was shown, if anything, or why it refuses.
+    /// The patched object, `None` if there was no patch, or the rejection.
     pub verdict: Result<Option<Value>, Status>,
 }
 
@@ -81,8 +81,8 @@ impl Webhook {
         }
     }
 
-    /// Asks about a write, if it is one that the webhook is for. `changes` says whether it may change the object; what it
-    /// makes of it is in the form of the subject, which comes with the answer.
+    /// Calls the webhook if it matches the request. `mutating` is true if it may patch the object. A patched object has
+    /// the API version of the returned [`AdmissionInput`].
     pub async fn invoke(
         &self,
         review: &Review<'_>,
@@ -134,7 +134,7 @@ impl Webhook {
         })
     }
 
-    /// The `response` of the webhook. The error says why there is none that counts.
+    /// Sends the AdmissionReview and returns its `response`. Fails if the call fails or the response is invalid.
     async fn call(
         &self,
         review: &Review<'_>,
@@ -177,7 +177,7 @@ impl Webhook {
         hung.is_some_and(|since| since.elapsed() < exemptions::SKIP_AFTER_HANG)
     }
 
-    /// Remembers whether it answers, and tells the operator when that changes.
+    /// Records the outcome of a call, and logs when the webhook starts failing or recovers.
     fn record_outcome(&self, error: Option<&String>, elapsed: Duration) {
         let Ok(mut health) = self.health.lock() else {
             return;
@@ -198,7 +198,7 @@ impl Webhook {
             (health.failing && elapsed >= exemptions::HANG_THRESHOLD).then(Instant::now);
     }
 
-    /// What comes of a write that the webhook has not judged.
+    /// Applies the failure policy and the exemptions after a failed call.
     fn handle_failure(&self, review: &Review<'_>, error: String) -> Result<(), Status> {
         let exempt = exemptions::is_essential_write(review)
             || exemptions::creates_webhook_pod(review, &self.client);
@@ -218,7 +218,7 @@ impl Webhook {
         }
     }
 
-    /// What a response says, in the webhook's name.
+    /// Converts a response into a verdict, warnings and audit annotations, attributed to this webhook.
     fn parse_response(&self, response: Value, subject: &AdmissionSubject) -> WebhookResponse {
         let warnings = response["warnings"].as_array().into_iter().flatten();
         let annotations = response["auditAnnotations"]
@@ -262,7 +262,7 @@ impl Webhook {
     }
 }
 
-/// What the client is told of a refusal, which may say almost anything.
+/// Builds the error for the client from a webhook's `status`, which may contain arbitrary values.
 fn rejection_status(name: &str, result: &Value) -> Status {
     let text = |field: &str| result[field].as_str().unwrap_or_default();
     let denied = format!("admission webhook {name:?} denied the request");
@@ -278,13 +278,13 @@ fn rejection_status(name: &str, result: &Value) -> Status {
     Status::new(code, text("reason"), message, details)
 }
 
-/// The response in an answer, where it is one to the question: `status` is what Kubernetes calls so in v1 and v1beta1, `patch`
-/// the steps of it.
+/// Validates an AdmissionReview (v1 or v1beta1) against the request and returns its `response`, with `patch` decoded
+/// into JSON Patch operations.
 fn response(mut reply: Value, version: &str, uid: &str, mutating: bool) -> Result<Value, String> {
     let strict = version == "v1";
     let (api_version, kind) = (meta::api_version(&reply), meta::kind(&reply));
     let expected = format!("admission.k8s.io/{version}");
-    // Older webhooks leave out what they answer to.
+    // v1beta1 webhooks may omit `apiVersion` and `kind`.
     let untyped = !strict && api_version.is_empty() && kind.is_empty();
     if !untyped && (api_version != expected || kind != REVIEW) {
         return Err(format!(

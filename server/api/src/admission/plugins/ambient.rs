@@ -1,4 +1,5 @@
-//! The mesh without sidecars: a mark on pods that are made enrolled, and warnings of what only a sidecar can do.
+//! Ambient mode admission: annotates pods that are enrolled at creation, and warns about settings that require a
+//! sidecar.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +15,7 @@ use crate::admission::BuiltinPlugin;
 use crate::admission::review::Review;
 use crate::storage::store::{Store, Stored};
 
-/// Annotations that begin so are read by injection, or by a sidecar's interception.
+/// Prefixes of annotations that only sidecar injection or sidecar traffic interception reads.
 const SIDECAR_ANNOTATIONS: [&str; 5] = [
     "sidecar.istio.io/",
     "traffic.sidecar.istio.io/",
@@ -22,7 +23,7 @@ const SIDECAR_ANNOTATIONS: [&str; 5] = [
     "readiness.status.sidecar.istio.io/",
     "proxy.istio.io/",
 ];
-/// This one has its effect: there is no sidecar.
+/// This annotation is still meaningful in ambient mode: it disables injection.
 const INJECT: &str = "sidecar.istio.io/inject";
 const WAYPOINT_LABELS: [&str; 4] = [
     "istio.io/use-waypoint",
@@ -30,13 +31,14 @@ const WAYPOINT_LABELS: [&str; 4] = [
     "istio.io/ingress-use-waypoint",
     "istio.io/waypoint-for",
 ];
-/// Where the proxy listens in the pod's network.
+/// Ports on which the node proxy listens in the pod's network namespace.
 const PROXY_PORTS: [u64; 6] = [15000, 15001, 15006, 15020, 15021, 15090];
-/// Of a DestinationRule's TLS.
+/// DestinationRule TLS fields that name a file.
 const FILE_FIELDS: [&str; 4] = ["caCertificates", "caCrl", "clientCertificate", "privateKey"];
-/// The one file that the node's proxy has.
+/// Names of the system CA bundle, the only file available to the node proxy.
 const SYSTEM_CA_PATHS: [&str; 2] = ["system", "/etc/ssl/certs/ca-certificates.crt"];
-/// Pods of a namespace that are looked at when it gets the label, and that are named.
+/// Maximum number of pods checked when a namespace is labelled for ambient mode. `MAX_POD_WARNINGS` limits the warnings
+/// returned.
 const MAX_PODS_CHECKED: usize = 2000;
 const MAX_POD_WARNINGS: usize = 10;
 
@@ -62,7 +64,7 @@ impl BuiltinPlugin for Ambient {
         let (kind, object, old) = (review.kind(), review.object(), review.old());
         let store = &review.context().store;
         let mut is_enrolled = false;
-        // No write is refused for a warning that cannot be found out.
+        // Errors while computing a warning are ignored, so that they do not fail the write.
         let warnings = if let Some((path, pod)) = pod_or_template(kind, object) {
             let before = old.and_then(|old| pod_or_template(kind, old));
             if before.is_some_and(|(_, before)| is_unchanged(before, pod)) {
@@ -70,7 +72,7 @@ impl BuiltinPlugin for Ambient {
             }
             let labels = labels_of(store, review.namespace())?;
             let mut candidate = candidate(review.namespace(), pod);
-            // A pod has been given its sidecar by now; those of a template will be.
+            // A Pod has already been injected at this point. Pods created from a template will be injected later.
             candidate.has_proxy |= *kind != *POD
                 && candidate.is_requested(is_ambient(&labels))
                 && sidecar_injection::should_inject(review.namespace(), &labels, pod);
@@ -101,7 +103,7 @@ impl BuiltinPlugin for Ambient {
     }
 }
 
-/// The pod, or the template of those that the object makes, with its path.
+/// Returns the field path and value of the object's pod template, or of the object itself if it is a Pod.
 fn pod_or_template<'a>(kind: &Kind, object: &'a Value) -> Option<(&'static str, &'a Value)> {
     let (path, pod) = if *kind == *POD {
         ("", object)
@@ -121,7 +123,8 @@ fn is_unchanged(one: &Value, other: &Value) -> bool {
     same("labels") && same("annotations") && one["spec"] == other["spec"]
 }
 
-/// Of a namespace, if it has anything to do with the mesh: most need not be read.
+/// Returns a namespace's labels. Returns none if the stored object does not contain "istio", which avoids parsing most
+/// namespaces.
 fn labels_of(store: &Store, namespace: &str) -> Result<Labels, Status> {
     let stored = store.read_cached(&NAMESPACE.key("", namespace))?;
     match stored.filter(|it| std::str::from_utf8(&it.raw).is_ok_and(|text| text.contains("istio")))
@@ -169,7 +172,7 @@ fn waypoint_warnings(path: &str, object: &Value) -> impl Iterator<Item = String>
     })
 }
 
-/// What the pod asks for in vain.
+/// Returns warnings for pod settings that have no effect in ambient mode.
 fn pod_warnings(
     path: &str,
     pod: &Value,
@@ -182,7 +185,8 @@ fn pod_warnings(
         return warnings;
     }
     if let Some(obstacle) = candidate.exclusion_reason() {
-        // Gateways and sidecars beside enrolled pods are in the mesh, as was wished.
+        // Gateways and pods with a sidecar are in the mesh as intended, so warn only if they explicitly request ambient
+        // mode.
         if !candidate.has_proxy || candidate.label == Some(AMBIENT) {
             warnings.push(format!(
                 "{LABEL}={AMBIENT}: the node proxy does not serve this pod: {obstacle}"
@@ -238,7 +242,7 @@ fn namespace_warnings(namespace: &Value) -> Vec<String> {
     warnings
 }
 
-/// Of the pods that a namespace's new label means.
+/// Returns warnings for the existing pods of a namespace that was just labelled for ambient mode.
 fn existing_pod_warnings(store: &Store, namespace: &str) -> Result<Vec<String>, Status> {
     let (all, _) = store.read_prefix(&POD.prefix(Some(namespace)))?;
     let mut found = Vec::new();
@@ -258,7 +262,7 @@ fn existing_pod_warnings(store: &Store, namespace: &str) -> Result<Vec<String>, 
     Ok(found)
 }
 
-/// The paths of all fields below `value` that name a file of the proxy's.
+/// Collects the paths of all fields under `value` that name a file on the proxy's filesystem.
 fn collect_file_fields(path: &str, value: &Value, warnings: &mut Vec<String>) {
     for (name, inner) in value.as_object().into_iter().flatten() {
         let file = inner

@@ -1,4 +1,4 @@
-//! Requests for certificates: who has asked, who may decide and sign, and which certificate nobody gets so.
+//! CertificateSigningRequest admission: records the requester, authorizes approval and signing, and restricts subjects.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -15,16 +15,16 @@ use crate::request::attributes::Attributes;
 use crate::request::clock;
 use crate::request::identity::{Identity, MASTERS};
 
-/// Writes into a request who has made it, and when something was said of it.
+/// Sets the requester's identity on a new CSR, and the timestamps on its conditions.
 pub(super) struct CertificateRequests;
 
-/// Only who may approve for a signer decides on requests to it.
+/// Requires the `approve` permission on the signer to approve or deny a CSR.
 pub(super) struct CertificateApproval;
 
-/// Only who may sign for a signer writes a certificate into a request to it.
+/// Requires the `sign` permission on the signer to change a CSR's certificate or conditions through `status`.
 pub(super) struct CertificateSigning;
 
-/// Nobody gets a certificate that opens everything.
+/// Rejects CSRs for client certificates in the `system:masters` group.
 pub(super) struct CertificateSubjectRestriction;
 
 fn updates_subresource(review: &Review<'_>, subresource: &str) -> bool {
@@ -59,7 +59,7 @@ impl BuiltinPlugin for CertificateRequests {
     }
 }
 
-/// Whatever the client says of himself is overwritten.
+/// Sets the requester fields from the authenticated identity, overwriting any values that the client sent.
 fn set_requester(spec: &mut Value, identity: &Identity) {
     spec["username"] = identity.user.as_str().into();
     spec["groups"] = json!(identity.groups);
@@ -76,7 +76,7 @@ fn set_requester(spec: &mut Value, identity: &Identity) {
     }
 }
 
-/// Times that clients leave out are the server's.
+/// Fills in the condition timestamps that the client omitted.
 fn set_condition_times(request: &mut Value, old: &Value, now: &str) {
     let Some(new) = request["status"]["conditions"].as_array_mut() else {
         return;
@@ -96,7 +96,7 @@ fn set_condition_times(request: &mut Value, old: &Value, now: &str) {
     }
 }
 
-/// Refuses who may not do this for the signer that the stored request names.
+/// Rejects the request unless the user is authorized for `verb` on the signer of the stored CSR.
 fn authorize_for_signer(review: &Review<'_>, verb: &str) -> Result<(), Status> {
     let signer = review.old.map(|old| &old["spec"]["signerName"]);
     let signer = signer.and_then(Value::as_str).unwrap_or_default();
@@ -167,7 +167,7 @@ impl BuiltinPlugin for CertificateSigning {
     }
 }
 
-/// What is wrong with certificates in PEM, and that in base64.
+/// Validates a base64-encoded PEM certificate chain and returns the error, if any.
 fn certificate_error(encoded: &str) -> Option<String> {
     if encoded.is_empty() {
         return None;

@@ -1,4 +1,4 @@
-//! The life of definitions: nothing is made of a kind whose definition goes.
+//! CRD lifecycle admission: rejects the creation of custom resources whose CRD is terminating.
 
 use trireme_model::kinds::CUSTOM_RESOURCE_DEFINITION;
 use trireme_model::status::Status;
@@ -22,14 +22,14 @@ impl BuiltinPlugin for CrdLifecycle {
             return Ok(());
         };
         let key = CUSTOM_RESOURCE_DEFINITION.key("", name);
-        // This server may still serve what is gone.
+        // This server may still be serving a CRD that has been deleted.
         let stored = review.context().store.read(&key)?;
         let stored = stored.ok_or_else(Status::path_not_found)?;
         if stored.is_terminating()? {
             let message = "create not allowed while custom resource definition is terminating";
             return Err(Status::forbidden(review.kind(), review.name(), message));
         }
-        // Made while there is this definition or not at all, so that whoever removes its objects has them all.
+        // Commit only if the CRD is unchanged, so that CRD finalization cannot miss this object.
         review.require_revision(key, stored.mod_revision);
         Ok(())
     }

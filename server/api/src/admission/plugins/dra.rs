@@ -1,7 +1,9 @@
-//! Devices by claim: who may ask for those that others have, since when a device is tainted, and that none is given twice.
+//! Dynamic Resource Allocation (DRA) admission: authorizes admin access, timestamps device taints, and prevents double
+//! allocation of a device.
 //!
-//! A scheduler decides on a view, which may lack what another one, or its own predecessor, has just written. So each pool has
-//! a page that names the claims which were given devices of it, and an allocation is committed together with that page.
+//! A scheduler works from a cache that may miss an allocation just written by another scheduler or by its predecessor.
+//! Each pool therefore maps to a ledger entry that lists the claims holding its devices, and an allocation is committed
+//! in the same transaction as that entry.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +19,8 @@ use crate::admission::review::Review;
 use crate::request::clock;
 
 const LEDGER_PREFIX: &str = "/registry/ranges/devicepools/";
-/// Pools share so many pages, which stay: a few pools each in the largest cluster, however many come and go.
+/// Number of ledger entries into which pools are hashed. Entries are never deleted, and each covers only a few pools
+/// even in the largest cluster, regardless of pool churn.
 const LEDGER_SHARDS: u16 = 1024;
 
 pub(super) struct DeviceAllocation;
@@ -67,7 +70,7 @@ fn set_taint_times(review: &mut Review<'_>) {
     }
 }
 
-/// Refuses an item of the list that has the flag, unless the namespace allows it.
+/// Rejects an item of `list` that sets the admin access `flag`, unless the namespace is labelled to allow it.
 fn check_admin_access(review: &Review<'_>, list: &str, flag: &str) -> Result<(), Status> {
     fn at<'a>(value: &'a Value, path: &str) -> &'a Value {
         path.split('.').fold(value, |value, field| &value[field])
@@ -108,7 +111,8 @@ fn ledger_keys(claim: &Value) -> BTreeSet<String> {
         .collect()
 }
 
-/// Writes the claim on a page, and strikes those that have given their devices back.
+/// Adds the claim to a ledger entry and removes claims that have released their devices. Returns a conflict if a device
+/// is already allocated.
 fn record_allocation(review: &mut Review<'_>, ledger_key: String) -> Result<(), Status> {
     let store = &review.context().store;
     let (revision, ledger) = match store.read(&ledger_key)? {

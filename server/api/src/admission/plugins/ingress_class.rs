@@ -1,4 +1,4 @@
-//! An Ingress that names no class gets the default one.
+//! DefaultIngressClass admission plugin: assigns the default IngressClass to an Ingress that specifies none.
 
 use trireme_model::kinds::{
     DEFAULT_INGRESS_CLASS_ANNOTATION, INGRESS, INGRESS_CLASS, INGRESS_CLASS_ANNOTATION,
@@ -25,7 +25,7 @@ impl BuiltinPlugin for DefaultIngressClass {
             && meta::annotation(ingress, INGRESS_CLASS_ANNOTATION).is_none()
     }
 
-    /// Of several the youngest, and of equally young ones the first by name.
+    /// If several classes are marked as default, uses the newest, with ties broken by name.
     fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {
         let (classes, _) = review
             .context()

@@ -1,7 +1,8 @@
-//! Warnings for Ingresses that the cluster's own gateway serves: what they name and is not there, and what they ask for
-//! and the gateway does not do.
+//! Admission warnings for Ingresses served by the built-in gateway: missing referenced objects and unsupported
+//! features.
 //!
-//! They are admitted all the same: manifests come in any order, and those who wrote them had other controllers in mind.
+//! Such Ingresses are still admitted, because manifests can be applied in any order and are often written for other
+//! controllers.
 
 use trireme_model::ingress::classes::{Assignment, orphaned_message};
 use trireme_model::ingress::{Annotations, access_control_message, is_access_control};
@@ -31,7 +32,7 @@ impl BuiltinPlugin for Warnings {
             store: &review.context().store,
             namespace: review.namespace(),
         };
-        // No write is refused for a warning, nor for one that cannot be found out.
+        // Errors while computing a warning are ignored, so that they do not fail the write.
         for warning in warnings(&lookup, review.object()).unwrap_or_default() {
             review.warn(warning);
         }
@@ -104,7 +105,7 @@ fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
-/// What there is beside the Ingress.
+/// Looks up objects in the Ingress's namespace.
 struct Lookup<'a> {
     store: &'a Store,
     namespace: &'a str,
@@ -115,7 +116,7 @@ impl Lookup<'_> {
         self.store.read_value(&kind.key(self.namespace, name))
     }
 
-    /// What is answered 503.
+    /// Adds a warning if requests to the backend would fail with 503.
     fn check_backend(
         &self,
         at: &str,

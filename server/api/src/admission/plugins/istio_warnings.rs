@@ -1,7 +1,7 @@
-//! Warnings for Istio's objects that name what is not there, or claim what another one claims.
+//! Admission warnings for Istio resources with dangling references or conflicting hosts.
 //!
-//! They are admitted all the same: manifests come in any order. What stays wrong is told again by the object's status
-//! conditions, which follow the cluster; this tells whoever writes the object at once.
+//! Such objects are still admitted, because manifests can be applied in any order. The warning gives the client
+//! immediate feedback; problems that persist are reported in the object's status conditions.
 
 use std::collections::BTreeSet;
 
@@ -20,13 +20,13 @@ use trireme_model::validate;
 use crate::admission::review::Review;
 use crate::admission::{AdmissionContext, BuiltinPlugin};
 
-/// Every sidecar.
+/// The reserved gateway name that selects all sidecars.
 const MESH: &str = "mesh";
-/// Most objects of a kind that are looked through on a write, a few milliseconds' work; in larger clusters the
-/// conditions alone tell.
+/// Maximum number of objects of one kind scanned per write, which takes a few milliseconds. Larger clusters get only
+/// the status conditions.
 const MAX_SCANNED_OBJECTS: usize = 2000;
 
-/// What is odd about an object by itself, and about what it refers to.
+/// Emits the kind's validation warnings and, for Istio resources, warnings about their references.
 pub(super) struct Warnings;
 
 impl BuiltinPlugin for Warnings {
@@ -52,8 +52,8 @@ impl BuiltinPlugin for Warnings {
     }
 }
 
-/// What of a new or changed object's names leads nowhere. Answers nothing where the store cannot be read: a warning
-/// is no reason to refuse a write.
+/// Returns warnings for the dangling references of a new or changed object. Store errors are ignored, so that they do
+/// not fail the write.
 fn warnings(context: &AdmissionContext, kind: &Kind, object: &Value) -> Vec<String> {
     let lookup = Lookup { context };
     let mut found = Vec::new();
@@ -118,7 +118,7 @@ fn applies_to_mesh(object: &VirtualService) -> bool {
     object.spec.gateways.is_empty() || object.spec.gateways.iter().any(|name| name == MESH)
 }
 
-/// Two objects that route a host for the mesh: sidecars go by the older one alone.
+/// Warns if another VirtualService routes the same host for the mesh. Sidecars use only the older one.
 fn check_duplicate_hosts(lookup: &Lookup<'_>, object: &VirtualService, found: &mut Vec<String>) {
     if !applies_to_mesh(object) {
         return;
@@ -152,7 +152,7 @@ fn check_destination_rule(lookup: &Lookup<'_>, object: &DestinationRule, found: 
     }
 }
 
-/// Where requests may go, each with its path.
+/// Returns all route destinations, each with its field path.
 fn destinations(object: &VirtualService) -> Vec<(String, &Destination)> {
     let mut all = Vec::new();
     for (index, route) in object.spec.http.iter().enumerate() {
@@ -192,13 +192,13 @@ fn http_destinations<'a>(
     }
 }
 
-/// What there is, as this server has it.
+/// Resolves references against this server's local replica.
 struct Lookup<'a> {
     context: &'a AdmissionContext,
 }
 
 impl Lookup<'_> {
-    /// Short names are those of services in the object's own namespace.
+    /// Returns the fully qualified host name. Short names refer to Services in the object's namespace.
     fn qualify(&self, host: &str, namespace: &str) -> String {
         if host.contains('.') || host.starts_with('*') {
             return host.trim_end_matches('.').to_owned();
@@ -207,14 +207,14 @@ impl Lookup<'_> {
     }
 
     fn exists(&self, kind: &Kind, namespace: &str, name: &str) -> bool {
-        // What cannot be read is not called missing.
+        // A read error does not count as missing.
         !matches!(
             self.context.store.read(&kind.key(namespace, name)),
             Ok(None)
         )
     }
 
-    /// Whether a Service or a ServiceEntry has this name. Names with wildcards are not followed.
+    /// Returns true if a Service or ServiceEntry defines the host. Wildcard hosts are not checked.
     fn host_exists(&self, host: &str) -> bool {
         if host.starts_with('*') {
             return true;
@@ -257,14 +257,14 @@ impl Lookup<'_> {
         })
     }
 
-    /// Objects of a kind whose text has the first label of the host in it.
+    /// Returns the objects of a kind whose JSON contains the first DNS label of `host`.
     fn mentioning<S: Default + DeserializeOwned>(&self, kind: &Kind, host: &str) -> Vec<Object<S>> {
         let label = host.trim_start_matches("*.").split('.').next();
         self.scan(kind, label.unwrap_or(host)).unwrap_or_default()
     }
 
-    /// All objects of a kind whose text has `needle` in it, which spares reading the others. `None` where there are
-    /// too many, or where they cannot be read.
+    /// Returns the objects of a kind whose JSON contains `needle`, which avoids parsing the others. Returns `None` if
+    /// there are too many objects or the read fails.
     fn scan<S: Default + DeserializeOwned>(
         &self,
         kind: &Kind,

@@ -1,4 +1,4 @@
-//! What a namespace's LimitRanges give to pods that ask for nothing, and allow to those that ask.
+//! LimitRanger admission plugin: applies LimitRange defaults and enforces LimitRange constraints.
 
 use trireme_model::kinds::{LIMIT_RANGE, PERSISTENT_VOLUME_CLAIM, POD};
 use trireme_model::limit_range::{self, Range};
@@ -12,10 +12,10 @@ use crate::storage::store::Stored;
 
 const NAME: &str = "LimitRanger";
 
-/// Fills in what containers leave out.
+/// Sets default requests and limits on containers that omit them.
 pub(super) struct Defaults;
 
-/// Refuses what is out of range.
+/// Rejects pods and PVCs that violate a LimitRange.
 pub(super) struct Limits;
 
 impl BuiltinPlugin for Defaults {
@@ -31,7 +31,7 @@ impl BuiltinPlugin for Defaults {
         for range in limit_ranges(review)? {
             let pod = &mut review.object;
             limit_range::apply_defaults(pod, &range);
-            // The class never changes afterwards, so it has to be that of what the pod runs with.
+            // The QoS class is immutable, so recompute it to include the defaults.
             pod["status"]["qosClass"] = strategy::quality_of_service(pod).into();
         }
         Ok(())
@@ -44,7 +44,7 @@ impl BuiltinPlugin for Limits {
     }
 
     fn handles(&self, review: &Review<'_>) -> bool {
-        // Only claims grow. What is on its way out is left alone.
+        // Apart from pod resize, only PVCs can grow on update. Terminating PVCs are not checked.
         let kind = review.kind();
         let grows = review.writes_main_resource() && *kind == *PERSISTENT_VOLUME_CLAIM;
         let is_terminating = meta::deletion_timestamp(review.object()).is_some();

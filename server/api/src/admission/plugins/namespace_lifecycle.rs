@@ -1,4 +1,5 @@
-//! The life of namespaces: nothing is made in a missing or dying one, and some never die.
+//! NamespaceLifecycle admission plugin: rejects creates in missing or terminating namespaces, and protects system
+//! namespaces from deletion.
 
 use serde_json::json;
 use trireme_model::kinds::NAMESPACE;
@@ -8,7 +9,7 @@ use crate::admission::BuiltinPlugin;
 use crate::admission::review::{Operation, Review};
 use crate::request::errors;
 
-/// Every cluster has these, and parts of it rely on them.
+/// Namespaces that cannot be deleted because system components depend on them.
 pub(crate) const PERMANENT: [&str; 4] =
     ["default", "kube-node-lease", "kube-public", "kube-system"];
 
@@ -38,7 +39,7 @@ impl BuiltinPlugin for NamespaceLifecycle {
         if stored.is_terminating()? {
             return Err(terminating_error(review));
         }
-        // Made in this namespace or not at all, also if it begins to go away meanwhile.
+        // Commit only if the namespace is unchanged, in case it starts terminating concurrently.
         review.require_revision(key, stored.mod_revision);
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! What a node agent may write, beside what the node authorizer lets it reach by its path.
+//! NodeRestriction admission plugin: limits what a node may write, beyond the path-based checks of the Node authorizer.
 
 use trireme_model::kinds::{
     CSI_NODE, Kind, LEASE, NODE, PERSISTENT_VOLUME, PERSISTENT_VOLUME_CLAIM, POD, RESOURCE_SLICE,
@@ -49,7 +49,7 @@ impl BuiltinPlugin for NodeRestriction {
                 let message = format!("node {node:?} cannot update labels through pod status");
                 return Err(Status::forbidden(review.kind(), &target.name, &message));
             }
-            // A node that could name claims there could read them.
+            // A node that could list a ResourceClaim here would gain read access to it.
             let claims = |pod: &Value| {
                 ["resourceClaimStatuses", "extendedResourceClaimStatus"]
                     .map(|field| pod["status"][field].clone())
@@ -83,7 +83,7 @@ impl BuiltinPlugin for NodeRestriction {
             return check_create(node, review.kind(), &target.name)
                 .map_err(|message| Status::forbidden(&target.kind, &target.name, &message));
         }
-        // A node that could untaint itself would draw pods, and their secrets, to it.
+        // A node that could remove its own taints could attract pods and gain access to their Secrets.
         if *review.kind() == *NODE && taints(&review.object) != review.old.and_then(taints) {
             let message = format!("node {node:?} is not allowed to modify taints");
             return Err(Status::forbidden(review.kind(), node, &message));
@@ -101,26 +101,26 @@ impl BuiltinPlugin for NodeRestriction {
     }
 }
 
-/// Whether nothing changes but that the finalizer goes which the node holds a volume by.
+/// Returns true if the only change is the removal of the node's local-path finalizer.
 fn only_removes_finalizer(new: &Value, old: &Value) -> bool {
     let mut wanted = old.clone();
     let mut finalizers = meta::finalizers(old);
     finalizers.retain(|finalizer| finalizer != LOCAL_PATH);
     meta::set_finalizers(&mut wanted, &finalizers);
-    // An empty list is as none.
+    // Normalize, so that an empty list equals an absent one.
     let mut new = new.clone();
     let finalizers = meta::finalizers(&new);
     meta::set_finalizers(&mut new, &finalizers);
     Diff::between(&wanted, &new).is_empty()
 }
 
-/// Whether nothing changes but the size of a claim's volume, and how far its growing has come.
+/// Returns true if only a PVC's capacity and resize status change.
 fn only_updates_resize_status(new: &Value, old: &Value) -> bool {
     let mut wanted = old.clone();
     for field in ["capacity", "conditions", "allocatedResourceStatuses"] {
         wanted["status"][field] = new["status"][field].clone();
     }
-    // What is not there is as null.
+    // Normalize, so that an absent field equals null.
     let mut new = new.clone();
     for field in ["capacity", "conditions", "allocatedResourceStatuses"] {
         new["status"][field] = wanted["status"][field].clone();
@@ -128,7 +128,7 @@ fn only_updates_resize_status(new: &Value, old: &Value) -> bool {
     Diff::between(&wanted, &new).is_empty()
 }
 
-/// Labels that differ and are not the node's to change.
+/// Returns the changed labels that a node may not set on itself.
 fn forbidden_labels(new: &Value, old: Option<&Value>) -> Vec<String> {
     let label = |node: &Value, key: &str| node["metadata"]["labels"][key].clone();
     let of = |node: &Value| {
@@ -154,7 +154,8 @@ fn taints(node: &Value) -> Option<&Value> {
     node.get("spec")?.get("taints")
 }
 
-/// What a node runs from files of its own it may show, and nothing that would open more to it.
+/// Checks that a pod created by a node is a mirror of one of its static pods, and references nothing that would widen
+/// the node's access.
 fn check_mirror(node: &str, pod: &Value) -> Result<(), String> {
     if !mirror_pod::is_mirror(pod) {
         return Err(format!(
@@ -181,7 +182,8 @@ fn check_mirror(node: &str, pod: &Value) -> Result<(), String> {
     }
 }
 
-/// Whose name it is only the body tells.
+/// Checks that a node creates only its own Node, Lease and CSINode. The authorizer cannot check this, because the name
+/// is in the request body.
 fn check_create(node: &str, kind: &Kind, name: &str) -> Result<(), String> {
     let own = *kind == *NODE || *kind == *LEASE || *kind == *CSI_NODE;
     if own && name != node {

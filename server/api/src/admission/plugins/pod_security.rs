@@ -1,4 +1,4 @@
-//! Pod Security Admission: how much a namespace's pods may ask of their nodes, by the namespace's labels.
+//! Pod Security Admission: enforces the Pod Security Standards selected by a namespace's labels.
 
 mod checks;
 mod policy;
@@ -14,7 +14,7 @@ use crate::admission::review::{Operation, Review};
 use checks::{Subject, violations};
 use policy::{Level, PREFIX, Policy, Standard};
 
-/// Pods that a stricter level is tried on, as in Kubernetes.
+/// Maximum number of existing pods checked when a namespace's enforce level is tightened, as in Kubernetes.
 const MAX_PODS_CHECKED: usize = 3000;
 
 pub(super) struct PodSecurity;
@@ -53,7 +53,7 @@ impl BuiltinPlugin for PodSecurity {
         let Some(stored) = review.context().store.read(&key)? else {
             return Ok(());
         };
-        // Most namespaces say nothing: theirs need not be read.
+        // Most namespaces have no Pod Security labels, so avoid parsing them.
         if !std::str::from_utf8(&stored.raw).is_ok_and(|text| text.contains(PREFIX)) {
             return Ok(());
         }
@@ -88,7 +88,7 @@ impl BuiltinPlugin for PodSecurity {
     }
 }
 
-/// The pods that an object of another kind makes.
+/// Returns the pod template of a workload object.
 fn template(object: &Value) -> Option<Subject<'_>> {
     let template = object.get("spec")?.get("template")?;
     template.get("spec").map(|spec| Subject {
@@ -97,7 +97,7 @@ fn template(object: &Value) -> Option<Subject<'_>> {
     })
 }
 
-/// All that may change about a running pod and matters here.
+/// Returns the container names and images, the only mutable pod fields that require a new check.
 fn images(pod: &Value) -> Vec<(&Value, &Value)> {
     ["initContainers", "containers", "ephemeralContainers"]
         .into_iter()
@@ -107,7 +107,7 @@ fn images(pod: &Value) -> Vec<(&Value, &Value)> {
         .collect()
 }
 
-/// `reason (detail), reason (detail)`.
+/// Formats the violations as `reason (detail), reason (detail)`. Returns `None` if there are none.
 fn format_violations(standard: Standard, subject: Subject<'_>) -> Option<String> {
     let found: Vec<String> = violations(standard, subject)
         .into_iter()
@@ -116,7 +116,7 @@ fn format_violations(standard: Standard, subject: Subject<'_>) -> Option<String>
     (!found.is_empty()).then(|| found.join(", "))
 }
 
-/// Labels that mean something, and a word about the pods that are there already.
+/// Validates a namespace's Pod Security labels, and warns about existing pods that violate a stricter enforce level.
 fn admit_namespace(review: &mut Review<'_>) -> Result<(), Status> {
     let (policy, errors) = Policy::of(review.object());
     let Some(old) = review.old() else {
@@ -140,7 +140,7 @@ fn admit_namespace(review: &mut Review<'_>) -> Result<(), Status> {
     Ok(())
 }
 
-/// What running pods would be refused for.
+/// Returns warnings for the existing pods that violate `standard`.
 fn existing_pod_warnings(review: &Review<'_>, standard: Standard) -> Result<Vec<String>, Status> {
     let name = review.name();
     let (pods, _) = review
@@ -161,7 +161,7 @@ fn existing_pod_warnings(review: &Review<'_>, standard: Standard) -> Result<Vec<
             .map(|one| one.reason)
             .collect();
         if !reasons.is_empty() {
-            // They are read in the order of their names.
+            // Pods are listed in name order, so this keeps the first name for each set of reasons.
             let first = || (meta::name(&pod).to_owned(), 0);
             found.entry(reasons.join(", ")).or_insert_with(first).1 += 1;
         }

@@ -1,4 +1,4 @@
-//! A new pod's priority, by its class; and what classes there may be.
+//! Priority admission plugin: resolves a new pod's priority from its PriorityClass, and validates PriorityClass writes.
 
 use trireme_model::kinds::{POD, PRIORITY_CLASS, SYSTEM_CLASSES};
 use trireme_model::status::Status;
@@ -12,7 +12,7 @@ const NAME: &str = "Priority";
 
 pub(super) struct Priority;
 
-/// Keeps the classes that pods of the system need, and one default at most.
+/// Protects the system PriorityClasses from deletion, and allows at most one global default.
 pub(super) struct PriorityClasses;
 
 impl BuiltinPlugin for Priority {
@@ -68,7 +68,7 @@ impl BuiltinPlugin for PriorityClasses {
         if review.object()["globalDefault"] != true {
             return Ok(());
         }
-        // Two that are written at the same moment can both pass: the lower one is the default then.
+        // Two concurrent writes can both pass this check. The class with the lower value is then the default.
         match default_class(&review.context().store)? {
             Some(other) if meta::name(&other) != name => {
                 let other = meta::name(&other);
@@ -82,7 +82,7 @@ impl BuiltinPlugin for PriorityClasses {
     }
 }
 
-/// Authors need not repeat what was computed for them.
+/// Preserves the computed priority fields when an update omits them.
 fn preserve_priority(spec: &mut Value, old: &Value) {
     for field in ["priority", "preemptionPolicy"] {
         if spec[field].is_null() && !old[field].is_null() {
@@ -103,7 +103,7 @@ fn default_class(store: &Store) -> Result<Option<Value>, Status> {
     Ok(found)
 }
 
-/// Writes into a pod what its class says. Its author may say the same, but nothing else.
+/// Sets the pod's priority and preemption policy from its class. Rejects the pod if it specifies different values.
 fn prioritize(pod: &mut Value, class: Option<&Value>) -> Result<(), Status> {
     let value = class.and_then(|class| class["value"].as_i64()).unwrap_or(0);
     let policy = class.and_then(|class| class["preemptionPolicy"].as_str());

@@ -1,5 +1,5 @@
-//! Nobody grants what he does not have: roles and bindings are written only by those whose own rules
-//! cover what is granted, or who hold the verbs `escalate` or `bind`.
+//! RBAC privilege escalation prevention: a user may write a role or binding only if they already hold every permission
+//! that it grants, or have the `escalate` or `bind` verb.
 
 use trireme_model::kinds::{self, Kind};
 use trireme_model::status::Status;
@@ -37,14 +37,14 @@ impl BuiltinPlugin for Escalation {
     }
 }
 
-/// Both grant the same to the same.
+/// Returns true if both objects grant the same permissions to the same subjects.
 fn has_same_grants(new: &Value, old: &Value) -> bool {
     ["rules", "roleRef", "subjects", "aggregationRule"]
         .iter()
         .all(|field| new.get(field) == old.get(field))
 }
 
-/// Checks a role or binding about to be written.
+/// Checks that writing a role or binding does not escalate the user's privileges.
 fn check(
     authorizer: &Authorizer,
     identity: &Identity,
@@ -64,7 +64,7 @@ fn check(
         ) {
             return Ok(());
         }
-        // What an aggregation rule will gather is not known, so that it needs everything.
+        // An aggregation rule can pull in arbitrary rules, so it requires all permissions.
         if aggregates(object)
             && !covered(
                 &authorizer.policy().rules_of(identity, None),
@@ -166,7 +166,7 @@ fn is_authorized(
     authorizer.decide(identity, &attributes).allowed
 }
 
-/// Every single permission in `granted` is held by one of the rules.
+/// Returns true if every permission in `granted` is covered by one of the rules in `own`.
 pub(crate) fn covered(own: &[Rule], granted: &Rule) -> bool {
     let any = [String::new()];
     let names: &[String] = if granted.resource_names.is_empty() {

@@ -1,5 +1,5 @@
-//! What a namespace's ResourceQuotas leave for another object. The object's share is added to the quota's status in the
-//! transaction that writes the object, so that two writes at once never get the same one.
+//! ResourceQuota admission plugin. An object's usage is added to the quota's status in the transaction that writes the
+//! object, so concurrent writes cannot exceed the quota.
 
 use trireme_model::Value;
 use trireme_model::kinds::{
@@ -20,8 +20,8 @@ use crate::storage::store::Stored;
 
 pub(super) struct ResourceQuota;
 
-/// Counts anew what a quota's status says to be in use. Whoever writes it, and that is the controller, may not have
-/// been told yet of what was created last; this server has all that the quota's own version rests on.
+/// Recomputes `status.used` whenever a quota's status is written. The quota controller's cache may miss the latest
+/// creates, but this server has every object up to the quota's own revision.
 pub(super) struct Recount;
 
 impl BuiltinPlugin for ResourceQuota {
@@ -68,7 +68,7 @@ fn usage_error(error: impl std::fmt::Display) -> Status {
     Status::internal(format!("failed to compute quota usage: {error}"))
 }
 
-/// What is in use once the object is written, where that is more than before; or why it must not be.
+/// Returns the quota's new usage if the write increases it. Fails if the quota rejects the write.
 fn charge(review: &Review<'_>, quota: &Quota) -> Result<Option<Amounts>, Status> {
     let (kind, now) = (review.kind(), clock::now());
     let status = quota.status.clone().unwrap_or_default();
@@ -177,7 +177,7 @@ impl BuiltinPlugin for Recount {
         }
         let used = tally.used();
         let current = review.old().map(|old| &old["status"]["used"]);
-        // What says the same in another way would be a change for everyone who watches.
+        // Keep the stored formatting of equal quantities, to avoid a spurious watch event.
         let is_unchanged = current.is_some_and(|current| {
             let current = current.as_object().into_iter().flatten();
             let amount = |text: &Value| Quantity::parse(text.as_str()?).ok();

@@ -1,4 +1,4 @@
-//! What a pod's runtime class says of it: what it costs beside its containers, and where it can run.
+//! RuntimeClass admission plugin: applies the class's pod overhead and scheduling constraints.
 
 use serde_json::{Map, json};
 use trireme_model::kinds::{POD, RUNTIME_CLASS};
@@ -44,7 +44,7 @@ impl BuiltinPlugin for RuntimeClass {
     }
 }
 
-/// Tells who writes a template what its controller would find out.
+/// Warns when a pod template references a missing RuntimeClass, which would otherwise surface only in its controller.
 fn warn_about_template(review: &mut Review<'_>) -> Result<(), Status> {
     let spec = &review.object()["spec"]["template"]["spec"];
     let is_new = review
@@ -65,14 +65,14 @@ fn class(store: &Store, spec: &Value) -> Result<Option<Value>, Status> {
     }
 }
 
-/// Why a pod of this specification would be refused for its class alone.
+/// Returns the rejection message if the pod spec references a RuntimeClass that does not exist.
 fn missing_class_error(store: &Store, spec: &Value) -> Result<Option<String>, Status> {
     let name = spec["runtimeClassName"].as_str().unwrap_or_default();
     let exists = name.is_empty() || class(store, spec)?.is_some();
     Ok((!exists).then(|| format!("pod rejected: RuntimeClass {name:?} not found")))
 }
 
-/// Writes into a pod what its class says (null: it has none). Its author may say the same, but nothing else.
+/// Merges the RuntimeClass (null if there is none) into the pod spec. Fails if the pod specifies conflicting values.
 fn apply_class(spec: &mut Value, class: &Value) -> Result<(), String> {
     let overhead = &class["overhead"]["podFixed"];
     match (&spec["overhead"], overhead) {

@@ -1,6 +1,6 @@
-//! Addresses and ports of Services: each is a key, taken and freed in the transaction that writes the
-//! Service, so that no two Services can hold one. So are the addresses out of pools, which a controller chooses and
-//! writes into the status.
+//! Service IP and node port allocation. Each allocation is a storage key that is created and deleted in the transaction
+//! that writes the Service, so two Services can never hold the same one. The same applies to load balancer IPs, which a
+//! controller picks from a pool and writes to the status.
 
 mod cidr;
 mod nodeports;
@@ -24,11 +24,12 @@ use crate::config::ConfigError;
 const ADDRESSES: &str = "/registry/ranges/serviceips/";
 const NODE_PORTS: &str = "/registry/ranges/servicenodeports/";
 const POOL_ADDRESSES: &str = "/registry/ranges/loadbalancerips/";
-/// Random picks before the range is searched: while it is less than half full, 32 picks all fail once in
-/// four thousand million times.
+/// Number of random attempts before a linear search. While the range is less than half full, all 32 fail with a
+/// probability below one in four billion.
 const RANDOM_PICKS: u32 = 32;
 
-/// The ranges from which ClusterIPs are taken first: one of each family that the cluster has.
+/// The configured Service CIDRs, one per IP family. ClusterIPs are allocated from these before any additional
+/// ServiceCIDR.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ServiceNetwork {
     primary: IpRange,
@@ -36,7 +37,7 @@ pub(crate) struct ServiceNetwork {
 }
 
 impl ServiceNetwork {
-    /// From one range, or from two with a comma between them.
+    /// Parses one CIDR, or two comma-separated CIDRs for dual-stack.
     pub fn parse(cidr: &str) -> Result<ServiceNetwork, ConfigError> {
         let invalid = |reason: &str| ConfigError::ServiceCidr {
             cidr: cidr.to_owned(),
@@ -68,14 +69,14 @@ impl ServiceNetwork {
         std::iter::once(self.primary).chain(self.secondary)
     }
 
-    /// The address of the `kubernetes` Service.
+    /// Returns the ClusterIP of the `kubernetes` Service.
     pub fn api_address(self) -> IpAddr {
         self.primary.at(1)
     }
 }
 
-/// Fills in the addresses and ports that a Service asks for, and takes and frees them with its write. Holds
-/// ServiceCIDRs and IPAddresses to what Services have.
+/// Allocates and releases a Service's IPs and node ports as part of its write. Also validates ServiceCIDRs and
+/// IPAddresses against existing allocations.
 pub(super) struct ServiceAllocator;
 
 impl BuiltinPlugin for ServiceAllocator {
@@ -119,7 +120,7 @@ impl BuiltinPlugin for ServiceAllocator {
     }
 }
 
-/// Gives the Service what it leaves to the server.
+/// Allocates the ClusterIPs and node ports that the Service does not specify.
 fn allocate(review: &mut Review<'_>, held: &BTreeSet<String>) -> Result<(), Status> {
     let context = review.context();
     let new = &mut review.object;
@@ -133,7 +134,7 @@ fn allocate(review: &mut Review<'_>, held: &BTreeSet<String>) -> Result<(), Stat
         .collect();
     match dual_stack::init_ip_families(new, review.old, &served) {
         Ok(true) => {}
-        // Validation names it, with all else that is wrong.
+        // Validation reports this together with any other errors.
         Ok(false) => return Ok(()),
         Err(errors) => return Err(Status::invalid(SERVICE, meta::name(new), errors)),
     }
@@ -148,7 +149,8 @@ fn allocate(review: &mut Review<'_>, held: &BTreeSet<String>) -> Result<(), Stat
     }
 }
 
-/// Whoever chose the address may not have seen yet that another Service has got it: then he has to choose anew.
+/// Reserves a load balancer IP. Returns a conflict if another Service holds it, because the controller may have picked
+/// it from a stale cache and must pick again.
 fn reserve_pool_address(review: &mut Review<'_>, key: &str, address: &str) -> Result<(), Status> {
     let store = &review.context().store;
     let Some(taken) = store.read(key)? else {
@@ -162,7 +164,7 @@ fn reserve_pool_address(review: &mut Review<'_>, key: &str, address: &str) -> Re
         let message = format!("{address} is already allocated to service {namespace}/{name}");
         return Err(Status::conflict(SERVICE, review.name(), &message));
     }
-    // A server of a release that knows no pools has deleted its Service, and left the key.
+    // The key is stale: a server from a release without address pools deleted the Service without releasing it.
     review.require_revision(key.to_owned(), taken.mod_revision);
     review.txn.success.push(Operation::Put {
         key: key.to_owned().into(),
@@ -171,7 +173,7 @@ fn reserve_pool_address(review: &mut Review<'_>, key: &str, address: &str) -> Re
     Ok(())
 }
 
-/// Frees what an object held that goes.
+/// Releases the allocations of a deleted object.
 pub(crate) fn release_allocations(kind: &Kind, object: &Value, txn: &mut Txn) {
     if *kind == *SERVICE {
         for key in keys(object) {
@@ -206,14 +208,14 @@ fn cluster_ip_of(service: &Value) -> &str {
         .unwrap_or("")
 }
 
-/// Texts of a list in a Service's specification.
+/// Returns the strings of a list field in the Service spec.
 fn spec_strings(service: &Value, field: &str) -> Vec<String> {
     let list = service.get("spec").and_then(|spec| spec.get(field));
     let list = list.and_then(Value::as_array).into_iter().flatten();
     list.filter_map(Value::as_str).map(str::to_owned).collect()
 }
 
-/// What stands for a taken address; the same however that is written.
+/// Returns the allocation key of an IP, using its canonical form.
 fn address_key(address: IpAddr) -> String {
     format!("{ADDRESSES}{address}")
 }
@@ -254,7 +256,8 @@ fn keys(service: &Value) -> BTreeSet<String> {
     keys
 }
 
-/// A changed type sheds the addresses that the user did not change himself.
+/// When the Service type changes, clears the allocations that the new type does not use, unless the user changed them
+/// explicitly.
 fn drop_fields_unused_by_type(old: &Value, new: &mut Value) {
     if service_type(new) == "ExternalName" && service_type(old) != "ExternalName" {
         let unchanged = cluster_ip_of(new).is_empty() || cluster_ip_of(new) == cluster_ip_of(old);
@@ -290,11 +293,11 @@ fn drop_fields_unused_by_type(old: &Value, new: &mut Value) {
 }
 
 fn port_key(port: i64) -> String {
-    // Ports sort as numbers.
+    // Zero-pad so that keys sort numerically.
     format!("{NODE_PORTS}{port:05}")
 }
 
-/// Gives a Service an address of each of its families.
+/// Allocates or validates a ClusterIP for each of the Service's IP families.
 fn cluster_ips(
     context: &AdmissionContext,
     held: &BTreeSet<String>,
@@ -315,7 +318,7 @@ fn cluster_ips(
         let of_family = offered.iter().filter(|it| it.range.family() == family);
         let of_family: Vec<IpRange> = of_family.map(|it| it.range).collect();
         let Some(given) = addresses.get(index) else {
-            // A server that was not told of the family yet leaves it to the others.
+            // This server has no CIDR of this IP family yet, so leave the allocation to the other servers.
             if of_family.is_empty() {
                 break;
             }
@@ -330,7 +333,7 @@ fn cluster_ips(
             addresses.push(address.to_string());
             continue;
         };
-        // Validation names what is no address.
+        // Validation reports malformed IPs.
         let Ok(address) = given.parse::<IpAddr>() else {
             return Ok(());
         };
@@ -370,8 +373,8 @@ fn set_cluster_ips(service: &mut Value, addresses: Vec<String>) {
     }
 }
 
-/// How many at the start of a range are picked last: they are left to Services that name theirs. The numbers are
-/// Kubernetes'.
+/// Returns the size of the band at the start of a range that is allocated last, to keep it free for Services with
+/// static values. The formula is the same as in Kubernetes.
 fn static_band_size(size: u32, share: u32, max: u32) -> u32 {
     const MIN_SIZE: u32 = 16;
     match size {

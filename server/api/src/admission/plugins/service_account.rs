@@ -1,4 +1,4 @@
-//! As which service account a new pod runs, with the secrets and the token that this brings.
+//! ServiceAccount admission plugin: sets a new pod's service account, and adds its image pull secrets and token volume.
 
 use trireme_model::kinds::{POD, SERVICE_ACCOUNT};
 use trireme_model::status::Status;
@@ -21,7 +21,7 @@ impl BuiltinPlugin for ServiceAccount {
     }
 
     fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {
-        // The pod runs already, as its file says.
+        // A mirror pod reflects a static pod that is already running, so it is not mutated.
         if mirror_pod::is_mirror(&review.object) {
             return match mirror_pod::referenced_resource(&review.object) {
                 Some(what @ ("serviceaccounts" | "secrets")) => {
@@ -51,8 +51,8 @@ fn apply_service_account(store: &Store, pod: &mut Value) -> Result<(), Status> {
         );
         return Err(Status::forbidden(POD, meta::name(pod), &message));
     }
-    // The controller makes each namespace's `default` a moment after the namespace: a pod made in between
-    // runs as it all the same.
+    // The controller creates the `default` service account shortly after the namespace. A pod created in between still
+    // uses it.
     let Some(spec) = pod.get_mut("spec").and_then(Value::as_object_mut) else {
         return Ok(());
     };

@@ -1,7 +1,8 @@
-//! Warnings for Services that lead nowhere, as far as it can be known at once.
+//! Admission warnings for Services whose selector or target ports match no workload.
 //!
-//! Many manifests have a Service before its pods, so that nobody answers to a new one's selector says little. It says more
-//! where pods listen that no Service leads to. What stays wrong is told by the Service's condition and events.
+//! Manifests often list a Service before its pods, so a new Service that selects nothing gets a warning only if some
+//! workload with ports is selected by no Service. Problems that persist are reported by the Service's condition and
+//! events.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +19,7 @@ use crate::admission::BuiltinPlugin;
 use crate::admission::review::Review;
 use crate::storage::store::{Store, Stored};
 
-/// Most objects of a namespace that are looked through on a write; in larger ones the condition alone tells.
+/// Maximum number of objects scanned per write. Larger namespaces get only the condition.
 const MAX_SCANNED_OBJECTS: usize = 2000;
 
 pub(super) struct Warnings;
@@ -45,7 +46,7 @@ impl BuiltinPlugin for Warnings {
             store: &review.context().store,
             namespace: review.namespace(),
         };
-        // No write is refused for a warning, nor for one that cannot be found out.
+        // Errors while computing a warning are ignored, so that they do not fail the write.
         let found = lookup.warnings(review.object(), old.is_none());
         for warning in found.unwrap_or_default() {
             review.warn(warning);
@@ -54,7 +55,7 @@ impl BuiltinPlugin for Warnings {
     }
 }
 
-/// What there is beside the Service.
+/// Looks up objects in the Service's namespace.
 struct Lookup<'a> {
     store: &'a Store,
     namespace: &'a str,
@@ -63,7 +64,7 @@ struct Lookup<'a> {
 impl Lookup<'_> {
     fn warnings(&self, service: &Value, is_new: bool) -> Result<Vec<String>, Status> {
         let mut found = Vec::new();
-        // What is no Service is refused by its schema.
+        // Schema validation rejects a malformed Service.
         let Ok(typed) = Typed::read(service.clone()) else {
             return Ok(found);
         };
@@ -96,7 +97,7 @@ impl Lookup<'_> {
         Ok(found)
     }
 
-    /// All pods of the namespace and all that makes some; `None` where there are too many.
+    /// Returns all pods and pod templates in the namespace, or `None` if there are too many.
     fn sources(&self) -> Result<Option<Vec<Source>>, Status> {
         let kinds = [
             (DEPLOYMENT, "/spec/template"),
@@ -122,13 +123,13 @@ impl Lookup<'_> {
                     Some("Succeeded" | "Failed")
                 );
                 let owners = object["metadata"]["ownerReferences"].as_array();
-                // What is made by another one of these is spoken for by it.
+                // An owned workload, such as a Deployment's ReplicaSet, is represented by its owner.
                 let is_owned = *kind != *POD && owners.is_some_and(|all| !all.is_empty());
                 if is_finished || is_owned {
                     continue;
                 }
                 let name = format!("{} {}", kind.kind(), meta::name(&object));
-                // A pod has all that a template has.
+                // A pod has the same shape as a pod template.
                 let template = object.pointer(pointer).cloned().unwrap_or_default();
                 sources.extend(Source::read(name, template));
             }
@@ -136,7 +137,7 @@ impl Lookup<'_> {
         Ok(Some(sources))
     }
 
-    /// How the other Services of the namespace select.
+    /// Returns the selectors of the other Services in the namespace.
     fn selectors(&self, own: &str) -> Result<Vec<BTreeMap<String, String>>, Status> {
         let (all, _) = self
             .store

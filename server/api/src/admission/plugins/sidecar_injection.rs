@@ -1,11 +1,12 @@
-//! Sidecar injection: which pods get a proxy, and what is written into them.
+//! Sidecar injection: decides which pods get a proxy, and adds it to them.
 //!
-//! As Istio's webhook decides: where the namespace says `istio-injection: enabled` (or names a revision in
-//! `istio.io/rev`), and not where it says `disabled`; a pod's own `sidecar.istio.io/inject`, as label or annotation,
-//! overrides. Pods on the host's network and those of the system's namespaces never get one, and nobody gets two.
+//! The rules follow Istio's webhook. Injection is enabled by the namespace label `istio-injection: enabled` or
+//! `istio.io/rev`, and disabled by `istio-injection: disabled`. Unless the namespace disables it, a pod's
+//! `sidecar.istio.io/inject` label or annotation overrides the namespace. Host-network pods, pods in system namespaces
+//! and pods that already have a proxy are never injected.
 //!
-//! A pod may write a container `istio-proxy` with the image `auto` itself: what it says there goes before the template.
-//! With `inject.istio.io/templates: gateway` that container is a gateway, as Istio's users install their own.
+//! A pod may declare an `istio-proxy` container with the image `auto`; its fields override the template. With
+//! `inject.istio.io/templates: gateway`, that container becomes a gateway (Istio's gateway injection).
 
 pub(crate) mod template;
 mod user_volumes;
@@ -29,14 +30,14 @@ const STATUS: &str = "sidecar.istio.io/status";
 const PROMETHEUS: &str = "prometheus.io/";
 const NAMESPACE_LABEL: &str = "istio-injection";
 const REVISION_LABEL: &str = "istio.io/rev";
-/// Which template: `sidecar`, the default, or `gateway`.
+/// Annotation that selects the template: `sidecar` (the default) or `gateway`.
 const TEMPLATES: &str = "inject.istio.io/templates";
 const GATEWAY_TEMPLATE: &str = "gateway";
-/// The image of a container that is completed by a template.
+/// Placeholder image of a container that the template completes.
 const AUTO: &str = "auto";
-/// The namespaces of what the mesh itself rests on.
+/// System namespaces on which the mesh depends. Their pods are never injected.
 const EXCLUDED_NAMESPACES: [&str; 3] = ["kube-system", "kube-public", "kube-node-lease"];
-/// Gateways are here; a pod gets a proxy only where it asks itself.
+/// The namespace of the gateways. A pod in it is injected only if the pod itself opts in.
 const MESH_NAMESPACE: &str = "istio-system";
 
 const IP_RANGES: [&str; 2] = [
@@ -50,7 +51,7 @@ const PORTS: [&str; 4] = [
     "traffic.sidecar.istio.io/excludeOutboundPorts",
 ];
 
-/// Puts a proxy into a new pod where one belongs.
+/// Injects the proxy into new pods that should have one.
 pub(super) struct SidecarInjection;
 
 impl BuiltinPlugin for SidecarInjection {
@@ -90,13 +91,13 @@ fn inject(context: &AdmissionContext, pod: &mut Value) -> Result<(), Status> {
 
 const CONTAINER_LISTS: [&str; 2] = ["initContainers", "containers"];
 
-/// Whether a pod gets a proxy, by the labels of its namespace and by what it says itself.
+/// Returns true if the pod should be injected, based on the namespace's labels and the pod's own metadata.
 pub(super) fn should_inject(
     namespace: &str,
     labels: &BTreeMap<String, String>,
     pod: &Value,
 ) -> bool {
-    // The pods that are made for a Gateway are nothing but a proxy, whatever their namespace says of sidecars.
+    // Pods generated for a Gateway contain only the proxy, so they are injected regardless of namespace labels.
     let metadata = &pod["metadata"];
     if metadata["labels"][trireme_model::istio::gateway_api::NAME_LABEL].is_string()
         && metadata["annotations"][TEMPLATES] == GATEWAY_TEMPLATE
@@ -127,13 +128,13 @@ pub(super) fn should_inject(
         .map(String::as_str)
     {
         Some("true" | "y" | "yes" | "on") => true,
-        // Whatever else is written there means no, as in Istio.
+        // Any other value disables injection, as in Istio.
         Some(text) if !text.is_empty() => false,
         _ => by_namespace,
     }
 }
 
-/// What is wrong with the annotations that the node's interception goes by.
+/// Validates the annotations that configure traffic interception.
 fn validate_traffic_annotations(pod: &Value) -> Vec<FieldError> {
     let annotations = meta::annotations(pod);
     let mut errors = Vec::new();
@@ -170,7 +171,8 @@ fn is_port(text: &str) -> bool {
     text.parse::<u16>().is_ok_and(|port| port > 0)
 }
 
-/// Takes the container out that the pod's author began, without what the template alone decides.
+/// Removes the user's `istio-proxy` container from the pod and returns it, without the fields that only the template
+/// sets.
 fn take_overrides(pod: &mut Value) -> Option<Value> {
     for list in CONTAINER_LISTS {
         let all = pod.get_mut("spec").and_then(|spec| spec.get_mut(list));
@@ -180,7 +182,7 @@ fn take_overrides(pod: &mut Value) -> Option<Value> {
         if let Some(at) = all.iter().position(|each| each["name"] == CONTAINER) {
             let mut overrides = all.remove(at);
             if let Some(fields) = overrides.as_object_mut() {
-                // The policy was defaulted for an image that nobody meant.
+                // The pull policy was defaulted for the placeholder image.
                 for field in ["image", "imagePullPolicy"] {
                     fields.remove(field);
                 }
@@ -191,7 +193,7 @@ fn take_overrides(pod: &mut Value) -> Option<Value> {
     None
 }
 
-/// The template's container with what its author wrote laid over it, lists merged as `kubectl patch` merges them.
+/// Applies the user's overrides to the template container as a strategic merge patch.
 fn merge_overrides(template: Value, overrides: Option<&Value>) -> Result<Value, Status> {
     let Some(overrides) = overrides else {
         return Ok(template);
@@ -201,7 +203,7 @@ fn merge_overrides(template: Value, overrides: Option<&Value>) -> Result<Value, 
     Ok(pod["spec"]["containers"][0].take())
 }
 
-/// The pod with the proxy in it.
+/// Adds the proxy container, volumes, labels and annotations to the pod.
 fn add_proxy(pod: &mut Value, api_address: IpAddr, cluster_domain: &str) -> Result<(), Status> {
     let annotations = meta::annotations(pod);
     let templates = annotations.get(TEMPLATES).map_or("", String::as_str);
@@ -271,7 +273,7 @@ fn add_proxy(pod: &mut Value, api_address: IpAddr, cluster_domain: &str) -> Resu
             mounts.push(json!({"name": template::WORKLOAD_SOCKET, "mountPath": template::WORKLOAD_SOCKET_PATH}));
         }
     }
-    // A gateway is what its pod is for.
+    // A gateway is the pod's main container rather than a sidecar.
     let (list, other) = match role {
         Role::Sidecar => ("initContainers", "containers"),
         Role::Router => ("containers", "initContainers"),
@@ -298,7 +300,7 @@ fn add_proxy(pod: &mut Value, api_address: IpAddr, cluster_domain: &str) -> Resu
             .entry(name)
             .or_insert_with(|| first.clone().into());
     }
-    // Where Prometheus finds the mesh's metrics; a pod that has its own keeps them.
+    // Point Prometheus at the mesh metrics, unless the pod has its own scrape annotations.
     if !annotations.keys().any(|name| name.starts_with(PROMETHEUS)) {
         for (name, value) in [
             ("scrape", "true"),
@@ -308,7 +310,7 @@ fn add_proxy(pod: &mut Value, api_address: IpAddr, cluster_domain: &str) -> Resu
             pod_annotations.insert(format!("{PROMETHEUS}{name}"), value.into());
         }
     }
-    // What metrics call the service, whatever its versions' Deployments are called.
+    // The canonical service name identifies the service in metrics across the Deployments of its versions.
     let first_of = |names: &[&str]| {
         names
             .iter()
@@ -343,7 +345,8 @@ fn add_proxy(pod: &mut Value, api_address: IpAddr, cluster_domain: &str) -> Resu
     Ok(())
 }
 
-/// Name and path of what the pod belongs to: the Deployment behind a ReplicaSet, another controller, or itself.
+/// Returns the name and API path of the pod's workload: the Deployment behind a ReplicaSet, another controller, or the
+/// pod itself.
 fn workload(pod: &Value) -> (String, String) {
     let namespace = meta::namespace(pod);
     let owner = pod["metadata"]["ownerReferences"]

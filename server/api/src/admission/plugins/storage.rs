@@ -1,4 +1,4 @@
-//! What a claim gets before it is stored, and whether it may grow; finalizers of what must not go while it is used.
+//! Storage admission plugins: DefaultStorageClass, StorageObjectInUseProtection and PersistentVolumeClaimResize.
 
 use trireme_model::kinds::{
     Kind, PERSISTENT_VOLUME, PERSISTENT_VOLUME_CLAIM, STORAGE_CLASS, VOLUME_ATTRIBUTES_CLASS,
@@ -15,7 +15,7 @@ use crate::storage::store::{Store, Stored};
 
 const CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
 
-/// A claim that names no class gets the default one.
+/// Assigns the default StorageClass to a PVC that specifies none.
 pub(super) struct DefaultStorageClass;
 
 impl BuiltinPlugin for DefaultStorageClass {
@@ -39,7 +39,7 @@ impl BuiltinPlugin for DefaultStorageClass {
     }
 }
 
-/// Of several the youngest, and of equally young ones the first by name.
+/// Returns the default StorageClass. If there are several, uses the newest, with ties broken by name.
 fn default_class(store: &Store) -> Result<Option<String>, Status> {
     let (classes, _) = store.read_prefix(&STORAGE_CLASS.prefix(None))?;
     let mut default: Option<Value> = None;
@@ -54,7 +54,7 @@ fn default_class(store: &Store) -> Result<Option<String>, Status> {
     Ok(default.map(|class| meta::name(&class).to_owned()))
 }
 
-/// Claims and volumes stay as long as somebody uses them; the controller takes the finalizer away.
+/// Adds the finalizer that prevents the deletion of a storage object in use. A controller removes it.
 pub(super) struct StorageObjectInUseProtection;
 
 impl BuiltinPlugin for StorageObjectInUseProtection {
@@ -79,7 +79,7 @@ impl BuiltinPlugin for StorageObjectInUseProtection {
     }
 }
 
-/// The finalizer that keeps what is in use.
+/// Returns the in-use protection finalizer for a kind.
 fn protection_finalizer(kind: &Kind) -> Option<&'static str> {
     let kinds = [
         (PERSISTENT_VOLUME_CLAIM, CLAIM_PROTECTION),
@@ -90,7 +90,7 @@ fn protection_finalizer(kind: &Kind) -> Option<&'static str> {
     own.map(|(_, finalizer)| finalizer)
 }
 
-/// A claim grows where its class allows it.
+/// Allows a PVC to be expanded only if its StorageClass permits it.
 pub(super) struct PersistentVolumeClaimResize;
 
 impl BuiltinPlugin for PersistentVolumeClaimResize {

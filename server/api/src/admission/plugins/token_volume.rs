@@ -1,5 +1,5 @@
-//! The volume through which a pod's containers reach the API: a token of the pod's service account that is
-//! renewed, the cluster's CA, and the namespace.
+//! The projected `kube-api-access` volume: an automatically renewed service account token, the cluster CA and the
+//! namespace.
 
 use rand::Rng;
 use serde_json::json;
@@ -7,16 +7,16 @@ use trireme_model::Value;
 
 use crate::admission::review::seeded_rng;
 
-/// Where client libraries look.
+/// The path at which client libraries expect the credentials.
 const MOUNT_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 const VOLUME_PREFIX: &str = "kube-api-access-";
-/// An hour and a few seconds, as Kubernetes', so that an hour is always left to use.
+/// Token lifetime: an hour and a few seconds, as in Kubernetes.
 pub(crate) const TOKEN_SECONDS: i64 = 3607;
 const SUFFIX_ALPHABET: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
 const SUFFIX_BYTES: usize = 5;
 
-/// Mounts the volume into every container that does not have something there already, unless the pod or
-/// its service account asks for none.
+/// Mounts the volume into every container that has no mount at that path, unless the pod or its service account sets
+/// `automountServiceAccountToken: false`.
 pub(super) fn mount(pod: &mut Value, account: Option<&Value>) {
     let automount = |value: Option<&Value>| value?.get("automountServiceAccountToken")?.as_bool();
     if automount(pod.get("spec")).or_else(|| automount(account)) == Some(false) {
@@ -31,7 +31,7 @@ pub(super) fn mount(pod: &mut Value, account: Option<&Value>) {
         .and_then(Value::as_array)
         .cloned()
         .unwrap_or_default();
-    // A pod made from another one's specification brings its volume along.
+    // A pod copied from another pod's spec already has the volume.
     let existing = volumes
         .iter()
         .filter_map(|volume| volume.get("name")?.as_str())

@@ -1,4 +1,4 @@
-//! How long a pod outlasts the loss of its node.
+//! DefaultTolerationSeconds admission plugin: adds default tolerations for not-ready and unreachable nodes.
 
 use serde_json::json;
 use trireme_model::Value;
@@ -8,9 +8,9 @@ use trireme_model::status::Status;
 use crate::admission::BuiltinPlugin;
 use crate::admission::review::Review;
 
-/// How long a pod stays bound to a node that is not ready or not reachable before it is replaced.
-/// Kubernetes waits 300 s; here a lost node's pods are to run elsewhere within 30 s, of which 10 s go into
-/// noticing the silence and some more into starting, so that 5 s remain for a node that comes back.
+/// How long a pod stays bound to a not-ready or unreachable node before it is evicted. Kubernetes uses 300 s. Trireme
+/// aims to have a lost node's pods running elsewhere within 30 s: detection takes 10 s and startup takes some more,
+/// which leaves 5 s for the node to recover.
 const DEFAULT_TOLERATION_SECONDS: i64 = 5;
 
 const NOT_READY: &str = "node.kubernetes.io/not-ready";
@@ -24,7 +24,7 @@ impl BuiltinPlugin for DefaultTolerationSeconds {
     }
 
     fn handles(&self, review: &Review<'_>) -> bool {
-        // Who replaces a pod's tolerations need not repeat those that he never wrote.
+        // Also runs when an update replaces the tolerations, so that clients need not repeat the defaulted ones.
         let differs =
             |old: &Value| old["spec"]["tolerations"] != review.object()["spec"]["tolerations"];
         *review.kind() == *POD && review.writes_main_resource() && review.old().is_none_or(differs)

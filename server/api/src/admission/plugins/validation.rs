@@ -1,4 +1,4 @@
-//! The rules of the object's own kind.
+//! Runs the kind's own validation rules as a step of the admission chain.
 
 use trireme_model::status::{FieldError, Status};
 use trireme_model::{resize, validate};

@@ -1,6 +1,6 @@
-//! The node authorizer: a node agent reaches its own Node, the pods bound to it, and what those refer to.
+//! Node authorizer: a node can access its own Node, the pods bound to it, and the objects that those pods reference.
 //!
-//! A stolen node certificate must not read the secrets of pods that run elsewhere.
+//! A stolen node certificate must not give access to the Secrets of pods on other nodes.
 
 mod graph;
 
@@ -13,7 +13,7 @@ use crate::storage::store::{Store, Stored};
 pub(crate) use graph::Graph;
 use graph::ReferenceKind;
 
-/// Where node heartbeats are.
+/// The namespace of the node heartbeat Leases.
 pub(crate) const LEASE_NAMESPACE: &str = "kube-node-lease";
 
 const READ: [&str; 3] = ["get", "list", "watch"];
@@ -25,15 +25,15 @@ pub(crate) fn allows(store: &Store, graph: &Graph, node: &str, request: &Attribu
     let reads = READ.contains(&request.verb);
     let writes = matches!(request.verb, "update" | "patch");
     match (request.group, request.resource, request.subresource) {
-        // Peers' addresses and pod networks make this node's routes.
+        // A node builds its routes from the addresses and pod CIDRs of the other nodes.
         ("", "nodes", "") if reads => true,
-        // Whose name it is only the body tells; admission checks it.
+        // The name is only in the request body, so NodeRestriction admission checks it.
         ("", "nodes", "") if request.verb == "create" => true,
         ("", "nodes", "" | "status") => writes && request.name == node,
         ("", "services" | "endpoints", "") | ("discovery.k8s.io", "endpointslices", "") => reads,
         ("", "pods", "") => match request.verb {
             "get" | "delete" => is_own_pod(store, node, request),
-            // Mirrors of its static pods: admission checks that.
+            // NodeRestriction admission limits this to mirror pods.
             "create" => true,
             "list" | "watch" => {
                 let exact = |of: &FieldSelector| of.exact("spec.nodeName") == Some(node);
@@ -41,10 +41,11 @@ pub(crate) fn allows(store: &Store, graph: &Graph, node: &str, request: &Attribu
             }
             _ => false,
         },
-        // Nodes enforce them. Whom policies mean by labels, nodes see only as long as one does.
+        // Nodes enforce NetworkPolicies. They can list all pods and namespaces only while a policy selects peers by
+        // label.
         ("networking.k8s.io", "networkpolicies", "") => reads,
         ("", "namespaces", "") => {
-            // Those whose pods the node's proxy is to serve, they always see.
+            // Nodes can always list the namespaces in ambient mode.
             let selects_ambient =
                 |of: &LabelSelector| of.exact(ambient::LABEL) == Some(ambient::AMBIENT);
             matches!(request.verb, "list" | "watch")
@@ -62,7 +63,7 @@ pub(crate) fn allows(store: &Store, graph: &Graph, node: &str, request: &Attribu
                     || request.name == node && (writes || matches!(request.verb, "get" | "delete")))
         }
         ("node.k8s.io", "runtimeclasses", "") => reads,
-        // Who announces which address of LoadBalancer services.
+        // Needed for L2 announcement of LoadBalancer IPs.
         ("metallb.io", "ipaddresspools" | "l2advertisements", "") => reads,
         ("", "secrets", "") => {
             reads
@@ -83,7 +84,7 @@ pub(crate) fn allows(store: &Store, graph: &Graph, node: &str, request: &Attribu
         ("", "persistentvolumeclaims", "") => {
             reads && is_referenced(graph, node, request, ReferenceKind::Claim)
         }
-        // Admission checks what it says.
+        // NodeRestriction admission limits the fields that can change.
         ("", "persistentvolumeclaims", "status") => {
             request.verb == "patch" && is_referenced(graph, node, request, ReferenceKind::Claim)
         }
@@ -92,7 +93,7 @@ pub(crate) fn allows(store: &Store, graph: &Graph, node: &str, request: &Attribu
                 is_local_volume(store, node, request.name)
                     || graph.query(|index| index.mounts(node, request.name))
             }
-            // Admission checks what it changes.
+            // NodeRestriction admission limits the fields that can change.
             "patch" => is_local_volume(store, node, request.name),
             "list" | "watch" => request
                 .label_selector
@@ -111,7 +112,7 @@ pub(crate) fn allows(store: &Store, graph: &Graph, node: &str, request: &Attribu
             reads && is_referenced(graph, node, request, ReferenceKind::ResourceClaim)
         }
         ("resource.k8s.io", "resourceslices", "") => match request.verb {
-            // Admission checks whose it is.
+            // NodeRestriction admission checks `spec.nodeName`.
             "create" => true,
             "get" | "update" | "patch" | "delete" => {
                 belongs_to_node(store, kinds::RESOURCE_SLICE, node, request.name)
@@ -121,7 +122,7 @@ pub(crate) fn allows(store: &Store, graph: &Graph, node: &str, request: &Attribu
                 .is_some_and(|selector| selector.exact("spec.nodeName") == Some(node)),
             _ => false,
         },
-        // Who asks the node itself, and whether he may.
+        // The node agent delegates authentication and authorization of its own API.
         ("authentication.k8s.io", "tokenreviews", "")
         | ("authorization.k8s.io", "subjectaccessreviews", "") => request.verb == "create",
         _ => false,
@@ -134,7 +135,7 @@ fn is_own_pod(store: &Store, node: &str, request: &Attributes<'_>) -> bool {
     };
     match store.read_value(&kinds::POD.key(namespace, request.name)) {
         Ok(Some(pod)) => node_of(&pod) == node,
-        // Let the node learn that its pod is gone.
+        // Allow the request so that the node gets NotFound for a deleted pod.
         Ok(None) => true,
         Err(_) => false,
     }
@@ -156,34 +157,34 @@ fn node_of(pod: &Value) -> &str {
         .unwrap_or("")
 }
 
-/// The volume is a directory of this node.
+/// Returns true if the PersistentVolume is a local-path volume on this node.
 fn is_local_volume(store: &Store, node: &str, volume: &str) -> bool {
     match store.read_value(&kinds::PERSISTENT_VOLUME.key("", volume)) {
         Ok(Some(volume)) => meta::label(&volume, NODE_LABEL) == Some(node),
-        // Let the node learn that it is gone.
+        // Allow the request so that the node gets NotFound for a deleted volume.
         Ok(None) => true,
         Err(_) => false,
     }
 }
 
-/// The attachment, or the slice of devices, names this node.
+/// Returns true if the VolumeAttachment or ResourceSlice belongs to this node.
 fn belongs_to_node(store: &Store, kind: &kinds::Kind, node: &str, name: &str) -> bool {
     match store.read_value(&kind.key("", name)) {
         Ok(Some(object)) => object["spec"]["nodeName"] == node,
-        // Let the node learn that there is none.
+        // Allow the request so that the node gets NotFound.
         Ok(None) => true,
         Err(_) => false,
     }
 }
 
-/// The one object that is asked for, whether it is read, listed or watched.
+/// Returns the name of the requested object, from the path or from a `metadata.name` field selector.
 fn requested_name<'a>(request: &Attributes<'a>) -> &'a str {
     let selector = request.field_selector;
     let selected = selector.and_then(|selector| selector.exact("metadata.name"));
     selected.unwrap_or(request.name)
 }
 
-/// A pod on this node refers to the object.
+/// Returns true if a pod on this node references the requested object.
 fn is_referenced(graph: &Graph, node: &str, request: &Attributes<'_>, what: ReferenceKind) -> bool {
     let (namespace, name) = (
         request.namespace.unwrap_or_default(),
@@ -192,7 +193,7 @@ fn is_referenced(graph: &Graph, node: &str, request: &Attributes<'_>, what: Refe
     graph.query(|index| index.is_referenced(node, what, namespace, name))
 }
 
-/// A volume that a pod on this node mounts names the secret.
+/// Returns true if a volume mounted by a pod on this node references the requested Secret.
 fn is_volume_secret(graph: &Graph, node: &str, request: &Attributes<'_>) -> bool {
     let (namespace, name) = (
         request.namespace.unwrap_or_default(),

@@ -1,4 +1,4 @@
-//! RBAC: roles and bindings, parsed once and evaluated for every request.
+//! RBAC authorizer: roles and bindings, parsed once and evaluated for every request.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -39,7 +39,7 @@ struct RoleRef {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 struct RoleObject {
-    // `null` is what Go clients send for an empty list.
+    // Go clients send `null` for an empty list.
     rules: Option<Vec<Rule>>,
 }
 
@@ -50,7 +50,7 @@ struct BindingObject {
     role_ref: RoleRef,
 }
 
-/// Every role and binding; the outer key of namespaced ones is the namespace.
+/// All roles and bindings. Namespaced ones are keyed by namespace first.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Policy {
     cluster_roles: BTreeMap<String, Arc<[Rule]>>,
@@ -59,7 +59,7 @@ pub(crate) struct Policy {
     bindings: BTreeMap<String, BTreeMap<String, Arc<BindingObject>>>,
 }
 
-/// One of the four collections, and the name within it.
+/// A parsed storage key: the RBAC kind, namespace and name.
 enum RbacKey<'a> {
     ClusterRole(&'a str),
     Role(&'a str, &'a str),
@@ -87,7 +87,7 @@ fn parse_key(key: &[u8]) -> Option<RbacKey<'_>> {
 
 impl Policy {
     pub fn insert(&mut self, key: &[u8], value: &[u8]) {
-        // An object that does not parse grants nothing; it passed validation, so that is our own bug.
+        // An unparsable object grants nothing. It passed validation, so this would indicate a server bug.
         let rules = || {
             serde_json::from_slice::<RoleObject>(value)
                 .unwrap_or_default()
@@ -140,7 +140,7 @@ impl Policy {
         }
     }
 
-    /// The rules of a role as a binding in `namespace` refers to it.
+    /// Returns the rules of the role that a binding in `namespace` references.
     pub fn role_rules(
         &self,
         namespace: Option<&str>,
@@ -157,7 +157,8 @@ impl Policy {
         }
     }
 
-    /// Calls `visit` with every rule that applies to the identity, and why, until it answers true.
+    /// Calls `visit` with each rule that applies to the identity and a function that formats the reason. Stops when
+    /// `visit` returns true.
     fn visit(
         &self,
         identity: &Identity,
@@ -223,7 +224,7 @@ impl Policy {
         decision
     }
 
-    /// Every rule that applies to the identity, at the cluster scope and in `namespace`.
+    /// Returns all rules that apply to the identity, cluster-wide and in `namespace`.
     pub fn rules_of(&self, identity: &Identity, namespace: Option<&str>) -> Vec<Rule> {
         let mut rules = Vec::new();
         self.visit(identity, namespace, &mut |rule, _| {
@@ -234,7 +235,7 @@ impl Policy {
     }
 }
 
-/// The subject of the binding that is this identity, as reviews name it.
+/// Returns the binding's subject that matches the identity, formatted for access reviews.
 fn subject_of(binding: &BindingObject, identity: &Identity, namespace: &str) -> Option<String> {
     binding.subjects.iter().flatten().find_map(|subject| {
         let matches = match subject.kind.as_str() {
@@ -308,7 +309,7 @@ pub(crate) fn path_matches(pattern: &str, path: &str) -> bool {
     }
 }
 
-/// The rules of a Role or ClusterRole object.
+/// Returns the rules of a Role or ClusterRole object.
 pub(crate) fn rules_in(object: &Value) -> Vec<Rule> {
     RoleObject::deserialize(object)
         .unwrap_or_default()

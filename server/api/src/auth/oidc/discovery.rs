@@ -1,4 +1,4 @@
-//! Asks an issuer who he is and by which keys he signs.
+//! OIDC discovery: fetches an issuer's discovery document and its JWKS.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,13 +14,13 @@ use serde_json::Value;
 use super::jwks::JwksSource;
 use crate::egress::{ca_bundle, node_client};
 
-/// For a description and the keys, together.
+/// Combined timeout for fetching the discovery document and the JWKS.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// Bytes of an answer; those of large providers have some thousand.
+/// Maximum response size. Large providers return a few kilobytes.
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
 const DEFAULT_PORT: u16 = 443;
 
-/// The set of an issuer's keys, as he shows it.
+/// Fetches the issuer's JWKS through OIDC discovery.
 pub(super) async fn fetch_jwks(source: &JwksSource) -> Result<Value, String> {
     let fetched = tokio::time::timeout(TIMEOUT, discover(source));
     let timed_out = || Err(format!("timed out after {} s", TIMEOUT.as_secs()));
@@ -58,7 +58,7 @@ async fn connect_and_get(tls: &Arc<rustls::ClientConfig>, url: &str) -> Result<V
     Ok(get_json(sender, &uri).await?.0)
 }
 
-/// The JSON at a path, and for how long it may be cached where that is said.
+/// Fetches a JSON document. Also returns its `Cache-Control` max-age, if any.
 pub(super) async fn get_json(
     mut sender: SendRequest<Full<Bytes>>,
     uri: &Uri,

@@ -1,4 +1,4 @@
-//! The keys of one issuer, fetched again now and then, and when a token names one that is not known.
+//! JWKS cache for one OIDC issuer. Refreshed periodically, and when a token has an unknown key ID.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,18 +10,19 @@ use trireme_model::authentication::Issuer;
 
 use super::discovery;
 
-/// Keys that an issuer takes back are believed for so long at most.
+/// Interval between refreshes, which bounds how long a revoked key stays trusted.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(300);
-/// Between two questions at least, whatever tokens name.
+/// Minimum interval between fetches, regardless of the key IDs in tokens.
 const MIN_FETCH_INTERVAL: Duration = Duration::from_secs(2);
-/// Longest pause after one that was not answered.
+/// Maximum backoff after a failed fetch.
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
-/// How long a request waits for a key that is not known: most issuers answer within a second.
+/// How long a request with an unknown key ID waits for a refresh. Most issuers respond within a second.
 const REFRESH_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Requests that wait so at once, for each issuer. Others are refused at once: anybody can make up names of keys.
+/// Maximum number of requests per issuer that wait for a refresh. Further ones are rejected immediately, because any
+/// client can send arbitrary key IDs.
 const MAX_WAITERS: usize = 64;
 
-/// Where an issuer describes himself, and how he is known there.
+/// An issuer's discovery URL and the CA that verifies it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct JwksSource {
     pub issuer: String,
@@ -39,7 +40,7 @@ impl JwksSource {
     }
 }
 
-/// What was found, and how often it was looked for.
+/// The cached keys and the number of successful fetches.
 #[derive(Clone, Default)]
 struct CachedKeys {
     keys: Arc<Vec<Key>>,
@@ -55,7 +56,7 @@ pub(super) struct JwksCache {
 }
 
 impl JwksCache {
-    /// Begins to ask for them.
+    /// Starts the task that fetches the keys.
     pub fn start(source: JwksSource) -> Arc<JwksCache> {
         let (sender, cached) = watch::channel(CachedKeys::default());
         let refresh = Arc::new(Notify::new());
@@ -69,7 +70,7 @@ impl JwksCache {
         })
     }
 
-    /// All of them. Where a token names another, the issuer is asked first.
+    /// Returns the issuer's keys. Refreshes them first if the token has an unknown key ID.
     pub async fn keys_for(&self, token: &Token) -> Arc<Vec<Key>> {
         let mut cached = self.cached.clone();
         let CachedKeys { keys, fetches } = cached.borrow_and_update().clone();

@@ -1,5 +1,5 @@
-//! Asks the issuers that policies of the mesh name. Whoever may write a policy chooses the URL, so this server's own
-//! loopback and link are out of reach, as they are for Services.
+//! Fetches the JWKS of issuers named in mesh policies. Policy authors choose the URL, so loopback and link-local
+//! addresses are blocked to prevent SSRF, as they are for Service endpoints.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -26,7 +26,8 @@ pub(crate) struct MeshJwksClient {
 }
 
 impl MeshJwksClient {
-    /// The JSON at a URL, and for how long it may be cached. The host may be a Service; the caller bounds the time.
+    /// Fetches the JSON document at a URL, with its cache lifetime. The host may be a Service. The caller must apply a
+    /// timeout.
     pub fn fetch_document<'a>(&'a self, url: &'a str) -> BoxFuture<'a, FetchResult> {
         Box::pin(async move {
             let uri: Uri = url.parse().map_err(|error| format!("{error}"))?;
@@ -64,7 +65,8 @@ impl MeshJwksClient {
         })
     }
 
-    /// Name and namespace, of `NAME.NAMESPACE.svc` with or without the cluster's domain, or of `NAME.NAMESPACE` if it is there.
+    /// Returns the Service name and namespace for `NAME.NAMESPACE.svc`, with or without the cluster domain, or for
+    /// `NAME.NAMESPACE` if that Service exists.
     fn service_of_host<'a>(&self, host: &'a str) -> Option<(&'a str, &'a str)> {
         let full = format!(".svc.{}", self.cluster_domain);
         if let Some(short) = host

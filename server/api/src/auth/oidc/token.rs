@@ -1,9 +1,9 @@
-//! A JSON Web Token as others sign it (RFC 7519), and what it has to say to be for this cluster.
+//! Parsing and claim validation of OIDC tokens (JWT, RFC 7519).
 
 use jiff::{SignedDuration, Timestamp};
 use trireme_jwt::{Algorithm, Dialect, Token};
 
-/// How far an issuer's clock may be ahead, for the moment from which a token is good.
+/// Allowed clock skew of an issuer when checking `nbf`.
 const MAX_CLOCK_SKEW: SignedDuration = SignedDuration::from_mins(5);
 
 /// The signature algorithms accepted from OIDC issuers.
@@ -23,13 +23,13 @@ pub(super) fn read(text: &str) -> Option<Token> {
     Token::parse(text, Dialect::Standard, ALGORITHMS).ok()
 }
 
-/// An error where it is for somebody else, or for another time.
+/// Validates the token's audience, expiry and not-before time.
 pub(super) fn check(token: &Token, audiences: &[String], now: Timestamp) -> Result<(), String> {
     let mut named = token.audiences();
     if !named.any(|audience| audiences.iter().any(|it| it == audience)) {
         return Err("the token matches none of the configured audiences".to_owned());
     }
-    // Some have fractions of a second.
+    // Some issuers use fractional seconds.
     let seconds = |claim: &str| token.claims()[claim].as_f64();
     let at = now.as_second() as f64;
     if seconds("exp").is_none_or(|expires| expires < at) {

@@ -1,6 +1,6 @@
-//! The classes that a cluster begins with: of storage, Ingresses and Gateways. Unlike a role they are the users' own from then
-//! on: who deletes one, or makes another one the default, is not to find it back when the next leader starts. A mark on a
-//! namespace that never goes says that it was made.
+//! The default StorageClass, IngressClass and GatewayClasses. Unlike built-in roles they are created only once: if a
+//! user deletes one or changes the default, the next leader must not undo that. An annotation on the `kube-system`
+//! Namespace, which cannot be deleted, records their creation.
 
 use serde_json::{Value, json};
 use trireme_model::ingress::CONTROLLER;
@@ -71,7 +71,7 @@ fn gateways() -> [Value; 2] {
 
 pub(super) async fn ensure(caller: &Caller<'_>, mesh_gateways: bool) -> Result<(), Status> {
     create_once(caller, STORAGE_CREATED, STORAGE_CLASS, &[storage()]).await?;
-    // Without gateways nobody would serve them.
+    // These classes are served by the mesh gateways.
     if mesh_gateways {
         create_once(caller, INGRESS_CREATED, INGRESS_CLASS, &[ingress()]).await?;
         create_once(caller, GATEWAY_CREATED, GATEWAY_CLASS, &gateways()).await?;
@@ -91,7 +91,7 @@ async fn create_once(
         let Some(mut object) = namespace.filter(|it| meta::annotation(it, marker).is_none()) else {
             return Ok(());
         };
-        // The mark comes last: whoever dies before it does both again.
+        // Write the annotation last, so that both steps are retried after a crash.
         for class in classes {
             ensure_object(caller, kind, class.clone()).await?;
         }

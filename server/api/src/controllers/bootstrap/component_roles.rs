@@ -1,10 +1,10 @@
-//! What Kubernetes grants the parts of a cluster and the programs that are often installed with it, as of 1.36. Parts of
-//! other makers ask for these roles by name. Left out are the roles of its single controllers, since here these are no
-//! accounts.
+//! The default ClusterRoles of Kubernetes 1.36 for cluster components and common add-ons. Third-party components
+//! reference them by name. The per-controller roles are omitted, because controllers do not use service accounts here.
 
 use serde_json::{Value, json};
 
-/// Verbs, API groups and resources; a group `core` is the one without a name, and `resource=name` grants that one alone.
+/// Space-separated verbs, API groups and resources. `core` stands for the empty group, and `resource=name` restricts
+/// the rule to one object.
 type Rule = (&'static str, &'static str, &'static str);
 
 const READ: &str = "get list watch";
@@ -161,7 +161,7 @@ pub(super) const ROLES: &[(&str, &[Rule])] = &[
             ),
         ],
     ),
-    // For agents that are not of this cluster's own kind; ours are admitted by the node authorizer.
+    // For third-party node agents. Trireme's own are authorized by the Node authorizer.
     (
         "system:node",
         &[
@@ -247,7 +247,7 @@ pub(super) const ROLES: &[(&str, &[Rule])] = &[
     ),
 ];
 
-/// A rule as it is written in a role.
+/// Converts a rule to its PolicyRule JSON.
 pub(super) fn to_policy_rule((verbs, groups, resources): &Rule) -> Value {
     let split = |text: &str| -> Vec<String> { text.split(' ').map(str::to_owned).collect() };
     let groups: Vec<String> = split(groups)

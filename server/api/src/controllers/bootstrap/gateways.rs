@@ -1,6 +1,7 @@
-//! Ingress and egress gateway, and the mesh's settings, in `istio-system`: what Istio's installation leaves behind.
+//! The default ingress gateway, egress gateway and mesh config in `istio-system`, as an Istio installation creates
+//! them.
 //!
-//! A gateway is the sidecars' program in another role, in Deployments that users may scale, label and replace.
+//! Gateways run the same proxy as sidecars, in the router role. Users may scale, relabel and replace their Deployments.
 
 use std::net::IpAddr;
 
@@ -12,7 +13,7 @@ use crate::admission::plugins::sidecar_injection::template::{
 };
 
 pub(crate) const NAMESPACE: &str = "istio-system";
-/// Istio's MeshConfig: what its demo profile says, as far as it means something here.
+/// The default MeshConfig: the supported settings of Istio's demo profile.
 const MESH: &str = "\
 accessLogFile: /dev/stdout
 defaultConfig:
@@ -25,10 +26,10 @@ trustDomain: cluster.local
 
 struct Gateway {
     name: &'static str,
-    /// Value of the label `istio`, which Gateways select by.
+    /// Value of the `istio` label, which Gateways use as their selector.
     istio: &'static str,
     service_type: &'static str,
-    /// One machine may be lost without the way in being lost.
+    /// Number of replicas. The ingress gateway has two so that it survives the loss of a node.
     replicas: i64,
 }
 
@@ -47,7 +48,7 @@ const GATEWAYS: [Gateway; 2] = [
     },
 ];
 
-/// The namespace first.
+/// Returns the gateway objects, starting with their namespace.
 pub(crate) fn objects(network: ServiceNetwork, cluster_domain: &str) -> Vec<Value> {
     let mut objects = vec![
         json!({
@@ -138,7 +139,7 @@ impl Gateway {
                 "serviceAccountName": account,
                 "containers": [container],
                 "volumes": template::volumes(),
-                // Apart where there are several nodes.
+                // Spread the replicas across nodes where possible.
                 "affinity": { "podAntiAffinity": { "preferredDuringSchedulingIgnoredDuringExecution": [{
                     "weight": 100,
                     "podAffinityTerm": {

@@ -1,7 +1,7 @@
-//! Built-in roles of a cluster that an older release made: they are given what this one adds, at each start of a leader.
+//! RBAC reconciliation: each time a leader starts, adds the rules that built-in roles created by an older release lack.
 //!
-//! As in Kubernetes, nothing is taken away, and a role whose annotation `rbac.authorization.kubernetes.io/autoupdate` is
-//! not `true` stays as it is.
+//! As in Kubernetes, rules are never removed, and a role is skipped unless its
+//! `rbac.authorization.kubernetes.io/autoupdate` annotation is `true`.
 
 use trireme_model::kinds::CLUSTER_ROLE;
 use trireme_model::status::Status;
@@ -16,9 +16,9 @@ use crate::request::route::Target;
 
 const AUTO_UPDATE: &str = "rbac.authorization.kubernetes.io/autoupdate";
 
-/// The role with the rules that it lacks; `None` where it lacks nothing, or is not to be touched.
+/// Returns the role with the missing rules added, or `None` if it is complete or must not be updated.
 fn with_missing_rules(role: &Value, wanted: &Value) -> Option<Value> {
-    // The controller puts these together from others.
+    // The rules of aggregated roles are maintained by the aggregation controller.
     let aggregates = wanted.get("aggregationRule").is_some();
     if aggregates || meta::annotation(role, AUTO_UPDATE) != Some("true") {
         return None;
@@ -39,7 +39,7 @@ fn with_missing_rules(role: &Value, wanted: &Value) -> Option<Value> {
     Some(role)
 }
 
-/// Brings a stored role up to what `wanted` grants.
+/// Adds the rules of `wanted` that the stored role lacks.
 pub(super) async fn reconcile(caller: &Caller<'_>, wanted: &Value) -> Result<(), Status> {
     let target = Target::object(CLUSTER_ROLE, "", meta::name(wanted));
     let Some(role) = caller.registry.store.read_value(&target.key())? else {
@@ -59,7 +59,7 @@ pub(super) async fn reconcile(caller: &Caller<'_>, wanted: &Value) -> Result<(),
     };
     match update(caller, request).await {
         Ok(_) => Ok(()),
-        // Somebody changes it at this moment; the next leader looks again.
+        // The role was changed concurrently. The next leader reconciles it again.
         Err(status) if status.reason == "Conflict" => Ok(()),
         Err(status) => Err(status),
     }

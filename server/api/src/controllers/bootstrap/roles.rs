@@ -1,5 +1,5 @@
-//! The roles and bindings that Kubernetes builds in. What `view`, `edit` and `admin` allow of a kind stands among the
-//! kind's own rules.
+//! The default RBAC roles and bindings of Kubernetes. Each kind's rules define what `view`, `edit` and `admin` grant
+//! for it.
 
 use std::collections::BTreeMap;
 
@@ -47,8 +47,8 @@ fn cluster_binding(name: &str, role: &str, subjects: &[(&str, &str)]) -> Value {
     })
 }
 
-/// A role that gathers the rules of all that carry its label, its own ones and those of kinds added later.
-/// The rules are there from the first moment; the controller keeps them so.
+/// Builds an aggregated ClusterRole, which collects the rules of all roles with its label, including roles added later.
+/// It starts with the built-in rules, and the aggregation controller keeps it up to date.
 fn aggregated_role(name: &str, aggregates_into: Option<&str>, rules: Vec<Value>) -> Value {
     let mut role = cluster_role(name, rules);
     role["aggregationRule"] =
@@ -59,7 +59,7 @@ fn aggregated_role(name: &str, aggregates_into: Option<&str>, rules: Vec<Value>)
     role
 }
 
-/// The rules that such a role has of its own.
+/// Builds the `system:aggregate-to-*` role that supplies an aggregated role's built-in rules.
 fn aggregate_to(name: &str, rules: Vec<Value>) -> Value {
     let mut role = cluster_role(&format!("system:aggregate-to-{name}"), rules);
     role["metadata"]["labels"][aggregate_label(name)] = "true".into();
@@ -70,7 +70,7 @@ fn aggregate_label(name: &str) -> String {
     format!("{GROUP}/aggregate-to-{name}")
 }
 
-/// One list after the other, each rule once, as the controller puts them together.
+/// Concatenates two rule lists without duplicates, as the aggregation controller does.
 fn merge_rules(lists: [Vec<Value>; 2]) -> Vec<Value> {
     let mut rules = Vec::new();
     for rule in lists.into_iter().flatten() {
@@ -81,11 +81,11 @@ fn merge_rules(lists: [Vec<Value>; 2]) -> Vec<Value> {
     rules
 }
 
-/// One rule for each API group with what its kinds grant.
+/// Returns one rule per API group, covering the resources that its kinds grant.
 fn rules_per_group(verbs: &[&str], of: impl Fn(&Grants) -> &'static [&'static str]) -> Vec<Value> {
     let mut groups: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     let kinds = Kinds::built_in();
-    // A kind's versions and views grant the same.
+    // All versions and views of a kind have the same grants.
     for kind in kinds.all().iter().filter(|kind| kind.stored() == **kind) {
         let resources = of(&kind.rules().grants());
         if !resources.is_empty() {
@@ -99,7 +99,7 @@ fn rules_per_group(verbs: &[&str], of: impl Fn(&Grants) -> &'static [&'static st
         .collect()
 }
 
-/// What a reader of a namespace sees: everything but secrets and permissions.
+/// Returns the rules of `view`: read access to everything in a namespace except Secrets and RBAC objects.
 fn view_rules() -> Vec<Value> {
     rules_per_group(READ, |grants| grants.view)
 }
@@ -143,7 +143,7 @@ pub(super) fn objects() -> Vec<Value> {
     let public = ["/healthz", "/livez", "/readyz", "/version", "/version/"];
     let mut all = vec![
         cluster_role("cluster-admin", vec![rule(ALL, ALL, ALL), paths(ALL, ALL)]),
-        // Sources by name, as the controller meets them: "edit" before "system:…" before "view".
+        // Order the rules by source role name, as the aggregation controller does: "edit", "system:…", "view".
         aggregated_role("admin", None, merge_rules([edit.clone(), admin_rules()])),
         aggregated_role("edit", Some("admin"), edit),
         aggregated_role("view", Some("edit"), view_rules()),
@@ -233,7 +233,7 @@ pub(super) fn objects() -> Vec<Value> {
             "system:node-proxier",
             &[("User", "system:kube-proxy")],
         ),
-        // Nobody's: for whoever adds agents of another kind.
+        // This binding has no subjects. It exists for clusters that add third-party node agents.
         cluster_binding("system:node", "system:node", &[]),
         dns,
     ];

@@ -1,4 +1,4 @@
-//! The ServiceCIDR that shows which ranges the servers were started with.
+//! The default ServiceCIDR, which mirrors the servers' `--service-cidr`.
 
 use serde_json::json;
 use trireme_model::cidr::DEFAULT_SERVICE_CIDR;
@@ -8,7 +8,7 @@ use trireme_model::status::Status;
 use crate::admission::plugins::service::ServiceNetwork;
 use crate::registry::verb::Caller;
 
-/// Makes it, or adds the family that the cluster has got since.
+/// Creates the default ServiceCIDR, or adds the secondary CIDR after a conversion to dual-stack.
 pub(super) async fn ensure(
     caller: &Caller<'_>,
     service_network: ServiceNetwork,
@@ -28,7 +28,7 @@ pub(super) async fn ensure(
     }
     object["spec"] = json!({"cidrs": ranges});
     let written = super::put(caller, SERVICE_CIDR, object).await;
-    // Controllers wait for the first objects, and need not for one that somebody's policy or webhook holds up.
+    // Controllers wait for bootstrap to finish, so a user's admission policy or webhook must not block it.
     written.or_else(|error| {
         tracing::warn!(%error, "failed to write the default ServiceCIDR; the next leader will retry");
         Ok(())

@@ -1,4 +1,4 @@
-//! gRPC health: serving when this server is ready, as `/readyz` says it.
+//! gRPC health service: reports SERVING when this server is ready, like `/readyz`.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
 use crate::storage::store::Store;
 
-/// How often a health watch looks again.
+/// Polling interval of a health watch.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 const SERVICES: [&str; 3] = ["", "trireme.v1.Resources", "trireme.v1.Cluster"];
 

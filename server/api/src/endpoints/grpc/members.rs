@@ -16,9 +16,9 @@ use trireme_proto::v1::members_server::{Members, MembersServer};
 use trireme_proto::v1::{MemberList, WatchMembersRequest};
 use trireme_raft::Replica;
 
-/// Pause between quorum checks. A check costs one Raft heartbeat round.
+/// Interval between quorum checks. A check costs one Raft heartbeat round.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// A check that takes longer fails. It outlasts an election, and leaves a node most of its 10 s lease to fail over.
+/// Timeout of a quorum check. It outlasts an election, and leaves a node most of its 10 s lease to fail over.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) struct Service {
@@ -92,7 +92,7 @@ impl Subscription {
                 if agrees {
                     self.latest.changed().await.ok()?;
                 } else {
-                    // The monitor may never see what this stream saw.
+                    // The monitor may never observe the state that this stream sent, so do not wait indefinitely.
                     let _ = tokio::time::timeout(CHECK_INTERVAL, self.latest.changed()).await;
                 }
             }

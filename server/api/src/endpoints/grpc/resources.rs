@@ -1,4 +1,4 @@
-//! `trireme.v1.Resources`.
+//! The `trireme.v1.Resources` gRPC service: the Kubernetes API verbs over gRPC.
 
 mod collections;
 
@@ -40,7 +40,7 @@ pub(super) struct Service {
     handler: Arc<Handler>,
 }
 
-/// Counts and times one call, and carries who makes it.
+/// The state of one gRPC call: the caller's identity, and what metrics and the audit log record.
 struct Call {
     handler: Arc<Handler>,
     identity: Identity,
@@ -49,9 +49,9 @@ struct Call {
     resource: String,
     started: tokio::time::Instant,
     peer: Option<Peer>,
-    /// Who it is, where he calls as somebody else.
+    /// The authenticated user, if the call uses impersonation.
     impersonator: Option<Impersonator>,
-    /// Of the audit log.
+    /// The call's audit event.
     audit_entry: Option<Entry>,
     warnings: Vec<String>,
 }
@@ -64,12 +64,13 @@ impl Call {
         }
     }
 
-    /// It comes to the door, where it may have to wait.
+    /// Submits the call to API Priority and Fairness, where it may be queued.
     fn enqueue(&self, resource: &Option<v1::Resource>, namespace: &str) -> Arrival {
         self.enqueue_with_seats(resource, namespace, 1)
     }
 
-    /// The same for one that begins with a list of so many objects at most, 0 being all.
+    /// Submits a call that lists up to `limit` objects (0 for all) to API Priority and Fairness, with an estimated
+    /// number of seats.
     fn enqueue_list(
         &self,
         resource: &Option<v1::Resource>,
@@ -139,7 +140,7 @@ impl Call {
             .is_none()
             && group.contains('.')
         {
-            // Its definition may have been accepted a moment ago, by another server.
+            // The CRD may just have been created through another server.
             self.handler
                 .registry
                 .crds
@@ -170,7 +171,7 @@ impl Call {
         Ok(target)
     }
 
-    /// A collection, and what of it is asked for.
+    /// Resolves a collection and parses its label and field selectors.
     async fn selected(
         &mut self,
         resource: &Option<v1::Resource>,
@@ -183,7 +184,7 @@ impl Call {
         Ok((target, selection))
     }
 
-    /// Begins to note what is asked for, where the audit policy has it.
+    /// Starts an audit event if the audit policy covers the request.
     fn begin_audit(&self, verb: &str, target: &Target) -> Option<Entry> {
         self.handler.auditor.audit()?;
         let id = crate::request::uid::generate();
@@ -223,7 +224,7 @@ impl Call {
         allowed.and_then(|()| body::decode_json(json))
     }
 
-    /// A target that names one object.
+    /// Resolves a target that must name a single object.
     async fn object(
         &mut self,
         resource: &Option<v1::Resource>,
@@ -258,13 +259,13 @@ impl Call {
         }
     }
 
-    /// An object as it was written, with the warnings for the end of the call.
+    /// Returns the written object, and keeps its warnings for the response.
     fn written(&mut self, outcome: Outcome) -> v1::Object {
         self.warnings.extend(outcome.warnings);
         message(&outcome.document)
     }
 
-    /// The end of a call, with the whole of its answer.
+    /// Finishes a unary call, and records its response in the audit log.
     fn finish<T: AuditResponse>(
         mut self,
         result: Result<T, Status>,
@@ -275,7 +276,7 @@ impl Call {
         self.into_response(result)
     }
 
-    /// The beginning of an answer that lasts. What is given back notes its end.
+    /// Records the start of a streaming response in the audit log. The returned guard records its end.
     fn begin_stream<T>(&mut self, result: &Result<T, Status>) -> Option<CompletionGuard> {
         let mut entry = self.audit_entry.take()?;
         if result.is_err() {
@@ -297,7 +298,7 @@ impl Call {
     }
 }
 
-/// What the audit log has in the place of a path.
+/// The `requestURI` that the audit log records for gRPC resource calls.
 const PATH: &str = "/trireme.v1.Resources";
 
 fn json_of(object: &Option<v1::Object>) -> Result<&[u8], Status> {
@@ -349,7 +350,7 @@ impl Service {
         (call, request.into_inner())
     }
 
-    /// The same limit of time as over REST.
+    /// Waits for API Priority and Fairness, then runs `work` with the same timeout as a REST request.
     async fn run_with_limits<T>(
         &self,
         arrival: Arrival,
@@ -520,7 +521,8 @@ async fn delete(call: &mut Call, request: v1::DeleteRequest) -> Result<v1::Delet
     })
 }
 
-/// Bindings of one call that are under way at once: enough for a batch of the log, and no more memory than a page of a list.
+/// Maximum number of concurrent bindings per call. Enough to fill a Raft log batch, with no more memory than one list
+/// page.
 const MAX_CONCURRENT_BINDINGS: usize = 256;
 
 async fn bind(call: &mut Call, request: v1::BindRequest) -> Result<v1::BindReply, Status> {
@@ -535,7 +537,7 @@ async fn bind(call: &mut Call, request: v1::BindRequest) -> Result<v1::BindReply
     })
 }
 
-/// Empty where there is none.
+/// Applies one binding. Returns its error Status, or an empty object on success.
 async fn bind_one(call: &Call, options: &WriteOptions, binding: v1::Binding) -> v1::Object {
     match assign(call, options, &binding).await {
         Ok(_) => v1::Object::default(),
@@ -582,7 +584,7 @@ async fn watch(call: &mut Call, request: v1::WatchRequest) -> Result<Watcher, St
     let (target, selection) = call
         .selected(&request.resource, &request.namespace, labels, fields)
         .await?;
-    // Without a version the watch begins with what there is, and says where that ends.
+    // Without a resource version, the watch sends the current objects followed by a bookmark.
     let initial = request.resource_version.is_empty();
     let request = WatchRequest {
         target,
@@ -609,7 +611,7 @@ fn event(kind: &trireme_model::kinds::Kind, item: &Item) -> Result<v1::WatchEven
                 EventType::Modified => EventKind::Modified,
                 EventType::Deleted => EventKind::Deleted,
             };
-            // All who watch it have the same bytes.
+            // All watchers share the same encoded bytes.
             let json = shared.object(*event_type)?;
             (kind, v1::Object { json })
         }
@@ -685,7 +687,7 @@ impl Resources for Service {
         request: Request<v1::WatchRequest>,
     ) -> Result<Response<Self::WatchStream>, GrpcStatus> {
         let (mut call, request) = self.call("watch", request);
-        // Until it has begun.
+        // A watch holds its seats only during initialization.
         let arrival = match request.resource_version.as_str() {
             "" => call.enqueue_list(&request.resource, &request.namespace, 0),
             _ => call.enqueue(&request.resource, &request.namespace),

@@ -1,4 +1,4 @@
-//! gRPC services behind one port, by name. tonic's own table of them would bring a web framework.
+//! Routes gRPC requests to services by name. tonic's own router would pull in a web framework.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -14,12 +14,12 @@ use tower_service::Service;
 
 type Handler = dyn Fn(Request<Body>) -> BoxFuture<'static, Response<Body>> + Send + Sync;
 
-/// Cheap to clone.
+/// A set of gRPC services, keyed by name. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct GrpcServices(Arc<BTreeMap<&'static str, Arc<Handler>>>);
 
 impl GrpcServices {
-    /// These, and another one.
+    /// Adds a service to the set.
     #[must_use]
     pub fn with<S>(mut self, service: S) -> GrpcServices
     where
@@ -43,7 +43,7 @@ impl GrpcServices {
         self
     }
 
-    /// Answers a request to `/SERVICE/METHOD`.
+    /// Dispatches a request for `/SERVICE/METHOD`.
     pub(crate) async fn dispatch(&self, request: Request<Body>) -> Response<Body> {
         let path = request.uri().path().trim_start_matches('/');
         let name = path.split('/').next().unwrap_or_default();

@@ -1,27 +1,28 @@
-//! What webhooks and policies have to say to the audit of the request that they are asked about, also where they refuse it.
+//! Audit annotations that admission webhooks and policies add to a request, including a rejected one.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
 use crate::request::route::Target;
 
-/// Notes of one request, which may be for a whole collection: a line of the log stays readable.
+/// Maximum number of annotations per request, which keeps the log line of a collection request readable.
 const MAX_ANNOTATIONS: usize = 100;
 
-/// By their names.
+/// Audit annotations by key.
 pub(crate) type Annotations = BTreeMap<String, String>;
 
 tokio::task_local! {
     static ANNOTATIONS: RefCell<Annotations>;
 }
 
-/// Carries a request out, and answers also with what was noted meanwhile.
+/// Runs a request, and returns its result with the audit annotations that were added while it ran.
 pub(crate) async fn collect_annotations<Work: Future>(work: Work) -> (Work::Output, Annotations) {
     let scoped = async { (work.await, ANNOTATIONS.with(RefCell::take)) };
     ANNOTATIONS.scope(RefCell::default(), scoped).await
 }
 
-/// Of writes that are no request over REST, the server's log has the notes.
+/// Adds an audit annotation to the current request. Outside a REST request, writes it to the server's debug log
+/// instead.
 pub(crate) fn add_annotation(target: &Target, name: &str, value: &str) {
     let recorded = ANNOTATIONS.try_with(|annotations| {
         let mut annotations = annotations.borrow_mut();

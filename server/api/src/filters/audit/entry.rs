@@ -1,4 +1,4 @@
-//! One request in the audit log.
+//! The audit event of one request, written at each stage that the policy selects.
 
 use std::sync::Arc;
 
@@ -17,18 +17,18 @@ use crate::request::route::RequestInfo;
 const DECISION: &str = "authorization.k8s.io/decision";
 const REASON: &str = "authorization.k8s.io/reason";
 
-/// Who asks, and how.
+/// The user and client of a request.
 pub(crate) struct Origin<'a> {
     pub id: &'a str,
     pub user: &'a Identity,
-    /// On whose behalf, where that is somebody else.
+    /// The impersonated user, if any.
     pub impersonated: Option<&'a Identity>,
     pub uri: &'a str,
     pub agent: &'a str,
     pub sources: Vec<String>,
 }
 
-/// What is noted so far.
+/// An audit event under construction.
 pub(crate) struct Entry {
     audit: Arc<Audit>,
     config: RequestAuditConfig,
@@ -47,7 +47,7 @@ fn user(identity: &Identity) -> Value {
     user
 }
 
-/// Without the fields that are empty, as in Kubernetes.
+/// Builds an object from the non-empty fields, like Kubernetes' `omitempty`.
 fn omit_empty(fields: &[(&str, &str)]) -> Value {
     let filled = fields.iter().filter(|(_, value)| !value.is_empty());
     let filled = filled.map(|(name, value)| ((*name).to_owned(), Value::from(*value)));
@@ -72,7 +72,7 @@ fn without_managed_fields(object: &mut Value) {
 }
 
 impl Entry {
-    /// `None` where the policy has the request left out.
+    /// Starts an audit event. Returns `None` if the policy excludes the request.
     pub fn begin(auditor: &Auditor, origin: &Origin<'_>, info: &RequestInfo<'_>) -> Option<Entry> {
         let audit = auditor.audit()?;
         let verb = info.verb;
@@ -134,7 +134,8 @@ impl Entry {
         Some(entry)
     }
 
-    /// Notes why it may be done, if it may. What is refused by a later look, as for nodes, is known by the answer.
+    /// Records the authorization reason if the request is allowed. Denials, including those from later checks such as
+    /// for nodes, are derived from the response code.
     fn authorize(&mut self, auditor: &Auditor, origin: &Origin<'_>, info: &RequestInfo<'_>) {
         let identity = origin.impersonated.unwrap_or(origin.user);
         let decision = auditor.authorizer.decide(identity, &info.attributes());
@@ -144,7 +145,7 @@ impl Entry {
         }
     }
 
-    /// What admission said of a request, which was therefore allowed.
+    /// Adds admission's audit annotations. A request that reached admission was authorized.
     pub fn annotate(&mut self, annotations: Annotations) {
         for (name, value) in annotations {
             let all = self
@@ -157,7 +158,7 @@ impl Entry {
         }
     }
 
-    /// What was sent.
+    /// Records the request body and completes `objectRef` from it.
     pub fn record_request(&mut self, object: &Value) {
         if let Some(Value::Object(own)) = self.event.get_mut("objectRef") {
             let found = [
@@ -188,7 +189,7 @@ impl Entry {
         self.config.level == Level::RequestResponse
     }
 
-    /// The answer begins, and will last.
+    /// Writes the `ResponseStarted` stage of a long-running request.
     pub fn started(&mut self, code: u16) {
         self.record_response(code, None);
         self.write(
@@ -197,7 +198,7 @@ impl Entry {
         );
     }
 
-    /// All has been answered; `answer` is the whole of it, where it was looked at.
+    /// Writes the `ResponseComplete` stage. `response` is the decoded body, if it was read.
     pub fn complete(mut self, code: u16, response: Option<Value>) {
         self.record_response(code, response);
         self.write_final_stage(Stage::ResponseComplete);
@@ -236,7 +237,7 @@ impl Entry {
         }
         self.event.insert("stage".to_owned(), stage.name().into());
         self.event.insert("stageTimestamp".to_owned(), at.into());
-        // A map of strings to values is always written.
+        // Serializing a JSON map cannot fail.
         if let Ok(mut line) = serde_json::to_vec(&self.event) {
             line.push(b'\n');
             self.audit.write(line);
@@ -244,7 +245,8 @@ impl Entry {
     }
 }
 
-/// Who leaves before he is answered may have got what he asked for. In Kubernetes' words.
+/// Logs a request whose client disconnected before the response, because it may still have taken effect. The messages
+/// match Kubernetes.
 impl Drop for Entry {
     fn drop(&mut self) {
         if self.is_complete {
@@ -265,7 +267,7 @@ impl Drop for Entry {
     }
 }
 
-/// Held by an answer that lasts, whose end it notes.
+/// A guard held by a streaming response. Completes the audit event when dropped.
 pub(crate) struct CompletionGuard {
     entry: Option<Entry>,
     code: u16,
@@ -279,7 +281,7 @@ impl CompletionGuard {
         }
     }
 
-    /// A part of the answer, as it is.
+    /// Returns its argument unchanged. Calling this from a closure moves the guard into it.
     pub fn pass<T>(&self, part: T) -> T {
         part
     }

@@ -1,4 +1,4 @@
-//! Answers over gRPC in the audit log.
+//! Audit logging of gRPC responses.
 
 use serde_json::{Value, json};
 use trireme_model::status::Status;
@@ -6,9 +6,9 @@ use trireme_proto::v1;
 
 use super::Entry;
 
-/// What there is to see of an answer.
+/// A gRPC response that can be recorded in the audit log.
 pub(crate) trait AuditResponse {
-    /// As REST answers it; `None` for a stream.
+    /// Returns the response as REST would encode it, or `None` for a stream.
     fn to_audit_json(&self) -> Option<Value>;
 }
 
@@ -36,7 +36,7 @@ impl AuditResponse for v1::DeleteReply {
 }
 
 impl Entry {
-    /// The end of a call; `shown` is asked for what was answered, where that is noted.
+    /// Completes the audit event of a call. `to_json` is called only if the policy records response bodies.
     pub fn finish_call<T>(
         self,
         result: &Result<T, Status>,

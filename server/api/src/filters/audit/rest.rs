@@ -1,4 +1,4 @@
-//! Requests over REST in the audit log.
+//! Audit logging of REST requests.
 
 use std::net::IpAddr;
 
@@ -16,32 +16,32 @@ use crate::request::identity::Identity;
 use crate::request::respond::{self, Body};
 use crate::request::route::{self, RequestInfo};
 
-/// Has a request's name, in its answer and where a client brings one of its own.
+/// The header that carries the audit ID. It is set on every response, and a client may supply its own.
 pub(crate) const ID_HEADER: &str = "audit-id";
-/// Longer names are cut, as kube-apiserver cuts them.
+/// Longer audit IDs are truncated, as in kube-apiserver.
 const MAX_ID_BYTES: usize = 64;
-/// Joining, members, backups, keys.
+/// Path prefix of the cluster administration service: join, membership, backups and keys.
 const CLUSTER: &str = "/trireme.v1.Cluster/";
 const IMPERSONATION: &str = "impersonate-";
 
-/// Where a connection comes from; in the extensions of its requests.
+/// The client's IP address, stored in the request extensions.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Peer(pub IpAddr);
 
-/// Who asks as somebody else, in the extensions of a gRPC call.
+/// The authenticated user of a gRPC call that uses impersonation, stored in the request extensions.
 #[derive(Clone, Debug)]
 pub(crate) struct Impersonator(pub Identity);
 
-/// A request's name, in its extensions.
+/// The audit ID, stored in the request extensions.
 #[derive(Clone, Debug)]
 struct AuditId(HeaderValue);
 
-/// Gives a request its name, which its answer has to have, too.
+/// Assigns the request's audit ID and returns it for the response header.
 pub(crate) fn assign_id<B>(request: &mut Request<B>) -> HeaderValue {
     let own = text(request.headers(), ID_HEADER);
     let own = HeaderValue::from_str(&own[..own.len().min(MAX_ID_BYTES)]);
     let name = own.ok().filter(|own| !own.is_empty()).unwrap_or_else(|| {
-        // Digits and hyphens alone.
+        // A UUID is always a valid header value.
         HeaderValue::from_str(&crate::request::uid::generate())
             .unwrap_or(HeaderValue::from_static("-"))
     });
@@ -54,7 +54,7 @@ fn text<'a>(headers: &'a HeaderMap, name: &str) -> &'a str {
     value.unwrap_or_default()
 }
 
-/// By whom a request has come: proxies say so of those before them.
+/// Returns the source IPs: those reported by proxies in headers, then the peer address.
 fn source_ips<B>(request: &Request<B>) -> Vec<String> {
     let forwarded = ["x-forwarded-for", "x-real-ip"].into_iter();
     let forwarded = forwarded.flat_map(|name| text(request.headers(), name).split(','));
@@ -68,7 +68,7 @@ fn source_ips<B>(request: &Request<B>) -> Vec<String> {
     all
 }
 
-/// Who asks, where he asks as somebody else and it is to be noted.
+/// Returns the authenticated user behind an impersonated request, if audit logging is enabled.
 pub(crate) async fn impersonator(
     auditor: &Auditor,
     certificate: &Option<Identity>,
@@ -110,7 +110,7 @@ fn entry<B>(
     Entry::begin(auditor, &origin, info)
 }
 
-/// Of a request whose sender is known, and what he asks for.
+/// Starts the audit event of an authenticated request.
 pub(crate) fn begin(
     auditor: &Auditor,
     original_user: Option<&Identity>,
@@ -122,7 +122,7 @@ pub(crate) fn begin(
     let info = RequestInfo::parse(request, &segments);
     let mut entry = entry(auditor, original_user, identity, request, &info)?;
     if !request.body().is_empty() && !info.resource.is_empty() && !info.is_long_running() {
-        // A patch is of no type that objects are; JSON is YAML.
+        // Patches have their own media types, so fall back to YAML, which also covers JSON.
         let decoded = body::decode(request.headers(), request.body())
             .or_else(|_| body::decode_yaml(request.body()));
         if let Ok(decoded) = decoded {
@@ -132,7 +132,7 @@ pub(crate) fn begin(
     Some(entry)
 }
 
-/// Of one whose sender is not known, or may not be whom he wants to be.
+/// Starts the audit event of a request that failed authentication or impersonation.
 pub(crate) fn begin_unauthenticated(
     auditor: &Auditor,
     original_user: Option<&Identity>,
@@ -151,7 +151,7 @@ pub(crate) fn begin_unauthenticated(
     )
 }
 
-/// Of a gRPC call to the cluster itself, as for a backup: a path like others.
+/// Starts the audit event of a cluster administration gRPC call, such as a backup. It is logged as a non-resource path.
 pub(crate) fn begin_cluster_call<B>(
     auditor: &Auditor,
     original_user: Option<&Identity>,
@@ -172,7 +172,7 @@ pub(crate) fn begin_cluster_call<B>(
     )
 }
 
-/// How a gRPC call ended, in HTTP's numbers. One that fails at once says so in its head.
+/// Maps a gRPC response to an HTTP status code. A call that fails immediately has `grpc-status` in its headers.
 pub(crate) fn grpc_http_code<B>(response: &Response<B>) -> u16 {
     match text(response.headers(), "grpc-status") {
         "" | "0" => 200,
@@ -183,12 +183,13 @@ pub(crate) fn grpc_http_code<B>(response: &Response<B>) -> u16 {
 }
 
 impl Entry {
-    /// Notes the answer, which stays as it is.
+    /// Records the response in the audit event and returns it unchanged.
     pub async fn observe_response(mut self, response: Response<Body>) -> Response<Body> {
         let code = response.status().as_u16();
         let is_streaming = response.body().size_hint().exact().is_none();
         let is_upgrade = code == 101;
-        // An aggregated server's answer is passed on piece by piece, however short it is.
+        // A response from an extension API server is always streamed, so Content-Length distinguishes it from a
+        // long-running one.
         if is_streaming && !response.headers().contains_key(header::CONTENT_LENGTH) || is_upgrade {
             self.started(code);
         }
@@ -202,7 +203,7 @@ impl Entry {
             self.complete(code, None);
             return Response::from_parts(head, body);
         }
-        // Bodies that are whole already have no way to fail.
+        // Collecting an in-memory body cannot fail.
         let bytes = body.collect().await.map(|body| body.to_bytes());
         let bytes = bytes.unwrap_or_default();
         self.complete(code, decode_body(&head.headers, &bytes));

@@ -1,4 +1,4 @@
-//! FlowSchemas and PriorityLevelConfigurations as the configuration that decides by them.
+//! Converts FlowSchemas and PriorityLevelConfigurations into the dispatcher's configuration.
 
 use serde_json::Value;
 use trireme_flowcontrol::{
@@ -9,8 +9,8 @@ use trireme_model::kinds::FLOW_SCHEMA;
 use trireme_model::{flowcontrol, meta};
 use trireme_state::KeyValue;
 
-/// What the stored objects say. Where there are none yet, those that every cluster gets are in force; the two that must
-/// always be are where one of them is missing.
+/// Builds the configuration from the stored objects. Uses the bootstrap defaults if there are none yet, and adds the
+/// mandatory `exempt` and `catch-all` objects if they are missing.
 pub(super) fn configuration(kvs: &[KeyValue]) -> Configuration {
     let read = kvs.iter().map(|kv| serde_json::from_slice(&kv.value));
     let mut objects: Vec<Value> = read.filter_map(Result::ok).collect();
@@ -143,7 +143,7 @@ mod tests {
 
     use super::*;
 
-    /// As `schema/level` by uids, which are names here.
+    /// Classifies a request and returns `schema/level`. The test uses names as UIDs.
     fn classified(user: &str, groups: &str, verb: &str, target: Target<'_>) -> String {
         let mut configuration = configuration(&[]);
         for level in &mut configuration.levels {

@@ -1,4 +1,4 @@
-//! Levels and flows in Prometheus' text form, under kube-apiserver's names.
+//! API Priority and Fairness metrics in the Prometheus text format, using kube-apiserver's names.
 
 use trireme_flowcontrol::{
     DURATION_BOUNDS, Dispatcher, FlowReport, Histogram, LevelReport, RejectReason, WIDTH_BOUNDS,
@@ -145,7 +145,7 @@ fn write(encoder: &mut Encoder<'_>, fairness: &Dispatcher) {
     }
 }
 
-/// Nothing where nothing was seen: there are many, and most stay empty.
+/// Writes a histogram unless it is empty. There are many label combinations, and most are never used.
 fn histogram(
     family: &mut Family<'_>,
     labels: &Labels,

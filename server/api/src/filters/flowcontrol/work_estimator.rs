@@ -1,13 +1,14 @@
-//! How many seats a list takes: by the size that such a list had before.
+//! API Priority and Fairness work estimator: estimates a list's seats from the last observed size of its collection.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
 use trireme_model::kinds::Kind;
 
-/// Bytes of objects for a seat: Kubernetes' number.
+/// Bytes of listed objects per seat, as in Kubernetes.
 const SEAT_BYTES: u64 = 100_000;
-/// Collections that are remembered. Only lists of more than a seat are: those that matter are the largest few.
+/// Maximum number of collections tracked. Only those larger than one seat are tracked, because only the largest few
+/// matter.
 const MAX_COLLECTIONS: usize = 1024;
 
 #[derive(Clone, Copy)]
@@ -20,7 +21,7 @@ struct Size {
 pub(crate) struct WorkEstimator(Mutex<BTreeMap<String, Size>>);
 
 impl WorkEstimator {
-    /// A collection of `objects` was found to have `bytes`.
+    /// Records the observed object count and total size of a collection.
     pub fn record_size(&self, prefix: &str, objects: u64, bytes: u64) {
         let mut sizes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if bytes <= SEAT_BYTES {
@@ -30,7 +31,7 @@ impl WorkEstimator {
         }
     }
 
-    /// Seats of a list of so many objects at most, 0 being all.
+    /// Returns the seats for a list of at most `limit` objects, where 0 means all.
     pub fn list_seats(&self, kind: &Kind, namespace: Option<&str>, limit: u64) -> u64 {
         let sizes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if sizes.is_empty() {

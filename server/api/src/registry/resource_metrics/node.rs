@@ -1,4 +1,4 @@
-//! What one node uses: what its agent has counted at two moments, and the difference between them.
+//! Computes the CPU and memory usage of a node and its pods from two samples of the node's `/stats/summary`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,34 +13,34 @@ use trireme_model::status::Status;
 use crate::egress::Egress;
 use crate::egress::node_client::{self, NodeClient};
 
-/// How long is measured where nothing was counted lately: of less than this, single bursts would be all there is.
+/// Measurement window when there is no recent sample. A shorter one would be dominated by bursts.
 const FIRST_WINDOW: Duration = Duration::from_secs(2);
-/// What ran for less has no rate yet.
+/// Minimum window for computing a CPU rate.
 const MIN_WINDOW: SignedDuration = SignedDuration::from_secs(1);
-/// Of a node's summary: 110 pods with ten containers each come to half a megabyte.
+/// Maximum size of a node's summary. 110 pods with ten containers each need about half a megabyte.
 const MAX_SUMMARY_BYTES: usize = 8 << 20;
 
-/// What was counted of a node or a container.
+/// One sample of the counters of a node or container.
 #[derive(Clone, Debug, PartialEq)]
 struct Sample {
     at: Timestamp,
-    /// A container that was started again is counted anew.
+    /// The start time. A restarted container's counters begin at zero again.
     start_time: Option<Timestamp>,
     cpu_nanoseconds: u64,
     memory_bytes: u64,
 }
 
-/// By pod uid and name of the container.
+/// A map keyed by pod UID and container name.
 type ByPod<T> = BTreeMap<String, BTreeMap<String, T>>;
 
-/// All that a node has counted.
+/// One sample of a node and all its containers.
 #[derive(Debug, Default)]
 pub(super) struct NodeSample {
     node: Option<Sample>,
     pods: ByPod<Sample>,
 }
 
-/// What is used now.
+/// The current usage of a node or container.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Amount {
     pub until: Timestamp,
@@ -52,11 +52,11 @@ pub(super) struct Amount {
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct NodeUsage {
     pub node: Option<Amount>,
-    /// Pods all of whose containers were measured.
+    /// The pods for which all containers could be measured.
     pub pods: ByPod<Amount>,
 }
 
-/// Asks the node, twice where it is not known what it had counted `before`.
+/// Samples the node and computes its usage since `before`. Takes two samples if there is no baseline.
 pub(super) async fn measure(
     egress: &Egress,
     node: &str,
@@ -146,7 +146,7 @@ fn between(before: &NodeSample, after: &NodeSample) -> NodeUsage {
 
 fn amount(before: Option<&Sample>, after: &Sample) -> Option<Amount> {
     let same = before.filter(|before| before.start_time == after.start_time);
-    // What began since then began at nothing.
+    // A container that started after the baseline is measured from zero.
     let (since, counted) = match same {
         Some(before) => (before.at, before.cpu_nanoseconds),
         None => (after.start_time?, 0),

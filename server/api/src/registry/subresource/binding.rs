@@ -1,4 +1,4 @@
-//! `pods/binding`, and the older `bindings`: give a pod its node, once.
+//! `pods/binding` and the legacy `bindings` resource: assign a pod to a node, at most once.
 
 use serde_json::{Value, json};
 use trireme_model::kinds::POD;
@@ -24,7 +24,7 @@ pub(crate) async fn bind(
     apply_binding(caller, target, binding, options).await
 }
 
-/// For the collection of bindings: the body alone names the pod.
+/// Handles a POST to the `bindings` collection, where only the body names the pod.
 pub(crate) async fn post(
     caller: &Caller<'_>,
     target: &Target,
@@ -142,7 +142,7 @@ fn assign(
     }
     let mut new = pod.clone();
     new["spec"]["nodeName"] = node.into();
-    // Room that was being made for it is nobody's any more.
+    // Release the capacity that preemption reserved on the nominated node.
     if let Some(status) = new["status"].as_object_mut() {
         status.remove("nominatedNodeName");
     }
@@ -153,7 +153,7 @@ fn assign(
     })
 }
 
-/// Sets the condition that tells when the pod got its node.
+/// Sets the `PodScheduled` condition.
 fn set_scheduled_condition(pod: &mut Value, now: jiff::Timestamp) {
     let condition = json!({
         "type": "PodScheduled",

@@ -1,5 +1,5 @@
-//! `pods/eviction`: a deletion that asks first. Where a PodDisruptionBudget covers the pod, its share of the budget is
-//! taken in the transaction that deletes it, so that no two evictions ever get the same one.
+//! `pods/eviction`: deletes a pod subject to its PodDisruptionBudget. The budget is decremented in the transaction that
+//! deletes the pod, so concurrent evictions cannot exceed it.
 
 use serde_json::{Value, json};
 use trireme_model::kinds::POD_DISRUPTION_BUDGET;
@@ -19,9 +19,9 @@ use crate::request::params::{Params, WriteOptions};
 use crate::request::route::Target;
 use crate::storage::store::{Store, Stored};
 
-/// Evictions that the controller has not counted yet, for one budget; the number is Kubernetes'.
+/// Maximum number of evictions per PDB that the controller has not confirmed yet, as in Kubernetes.
 const MAX_DISRUPTED_PODS: usize = 2000;
-/// When to ask again for a budget that nobody has counted yet, as in Kubernetes.
+/// `Retry-After` for a PDB that the controller has not processed yet, as in Kubernetes.
 const STALE_BUDGET_RETRY_SECONDS: u32 = 10;
 const BUDGET_VIOLATION: &str = "Cannot evict pod as it would violate the pod's disruption budget.";
 
@@ -72,11 +72,11 @@ fn join(txn: &mut Txn, budget_update: Txn) {
     txn.success.extend(budget_update.success);
 }
 
-/// What the eviction of a pod rests on and takes of a budget; or why there is nothing to take.
+/// Returns the precondition and PDB update to commit with the eviction. Fails if the PDB does not allow it.
 fn budget_txn(store: &Store, pod: &Value, now: jiff::Timestamp) -> Result<Txn, Status> {
     let mut budget_update = Txn::default();
     let phase = pod["status"]["phase"].as_str().unwrap_or("");
-    // Nobody relies on a pod that has not begun, has ended, or is about to.
+    // Pending, finished and terminating pods are evicted without consulting a PDB.
     if matches!(phase, "Pending" | "Succeeded" | "Failed")
         || meta::deletion_timestamp(pod).is_some()
     {
@@ -116,7 +116,7 @@ fn budget_txn(store: &Store, pod: &Value, now: jiff::Timestamp) -> Result<Txn, S
     Ok(budget_update)
 }
 
-/// A budget without a selector covers nothing, one with an empty selector everything.
+/// Returns true if the PDB selects the pod. A null selector matches nothing, and an empty one matches everything.
 fn covers(budget: &Value, pod: &Value) -> bool {
     let selector = &budget["spec"]["selector"];
     !selector.is_null()
@@ -136,8 +136,8 @@ fn number(status: &Value, field: &str) -> i64 {
     status[field].as_i64().unwrap_or(0)
 }
 
-/// Whether pods that are not ready cost nothing now. By default they do not as long as enough others are: a pod that
-/// starts may be the one that an application waits for.
+/// Returns true if an unready pod can be evicted without using the budget. By default this requires enough healthy
+/// pods, because the application may depend on a pod that is still starting.
 fn allows_unready_eviction(budget: &Value) -> bool {
     let status = &budget["status"];
     let (healthy, desired) = (
@@ -148,7 +148,7 @@ fn allows_unready_eviction(budget: &Value) -> bool {
         || desired > 0 && healthy >= desired
 }
 
-/// Takes one pod out of a budget, and names it there for the controller.
+/// Decrements the allowed disruptions, and records the pod in `disruptedPods` for the controller.
 fn consume_disruption(budget: &mut Value, pod: &str, now: jiff::Timestamp) -> Result<(), Status> {
     let name = meta::name(budget).to_owned();
     let generation = meta::generation(budget);
@@ -213,7 +213,7 @@ fn budget_error(message: &str, retry_after_seconds: u32) -> Status {
     Status::new(429, "TooManyRequests", BUDGET_VIOLATION, Some(details))
 }
 
-/// Tells whoever looks after the pod that it did not end by itself.
+/// Sets the `DisruptionTarget` condition, which tells the pod's controller that it was evicted.
 fn set_disruption_target(pod: &mut Value, now: jiff::Timestamp) {
     let condition = json!({
         "type": "DisruptionTarget",

@@ -1,4 +1,4 @@
-//! `serviceaccounts/token`: a token for a service account, on request.
+//! `serviceaccounts/token`: the TokenRequest API.
 
 use jiff::SignedDuration;
 use serde_json::{Value, json};
@@ -15,11 +15,11 @@ use crate::request::params::WriteOptions;
 use crate::request::route::Target;
 use crate::storage::store::Freshness;
 
-/// Kubernetes' bounds and default.
+/// The bounds and default of `expirationSeconds`, as in Kubernetes.
 const MIN_SECONDS: i64 = 600;
 const MAX_SECONDS: i64 = 1 << 32;
 const DEFAULT_SECONDS: i64 = 3600;
-/// What a pod's own token really lasts.
+/// The actual lifetime of a pod's automounted token.
 const EXTENDED_TOKEN_SECONDS: i64 = 365 * 24 * 3600;
 
 pub(crate) async fn request(
@@ -89,7 +89,8 @@ pub(crate) async fn request(
             .map_err(|error| Status::bad_request(error.to_string()))
     };
     let expires = after(seconds)?;
-    // A pod's own token is good for longer than it says: some clients read their file only once.
+    // Like kube-apiserver's `--service-account-extend-token-expiration`, extend an automounted token beyond its
+    // reported expiry, because some clients read the file only once.
     let is_automounted = bound.as_ref().is_some_and(|bound| *bound.kind == *POD)
         && seconds == TOKEN_SECONDS
         && audiences == [registry.authenticator.token_key.issuer()];
@@ -130,7 +131,7 @@ pub(crate) async fn request(
     Ok(super::outcome(target, response, feedback))
 }
 
-/// The object that the token is to die with.
+/// Resolves and validates `boundObjectRef`, the object whose deletion invalidates the token.
 fn bound_object(
     caller: &Caller<'_>,
     target: &Target,
@@ -141,7 +142,7 @@ fn bound_object(
         .filter(|reference| !reference.is_null())
     else {
         return match caller.identity.node() {
-            // A node's tokens are for its pods, and end with them.
+            // A node may only request tokens that are bound to its pods.
             Some(node) => {
                 let message = format!("node {node:?} requested a token that is not bound to a pod");
                 Err(Status::forbidden(&target.kind, &target.name, &message))
@@ -206,7 +207,7 @@ fn bound_object(
     Ok(Some(bound))
 }
 
-/// What a token says of its pod's node, if the pod has one: the name, and the uid while such a node is registered.
+/// Returns the `node` claim of a scheduled pod: the node's name, and its UID if the Node exists.
 fn node_claim(caller: &Caller<'_>, name: &str) -> Result<Option<Value>, Status> {
     if name.is_empty() {
         return Ok(None);

@@ -1,4 +1,4 @@
-//! The attempts of one write: what is known between them, and what must happen before the next.
+//! Retry state of one write: cached admission decisions, catch-up reads and conflict backoff.
 
 use std::time::Duration;
 
@@ -8,40 +8,42 @@ use trireme_model::status::Status;
 use crate::admission::{AdmissionContext, Decisions, Halt, Write};
 use crate::storage::store::{Freshness, Store};
 
-/// Races that a write may lose before it is refused. Each means that another write won; with the pause below, 16
-/// outlast some hundred writers on one object. A stage that has to be asked again has lost its first answer to one.
+/// Maximum number of conflicts before a write fails. Each means that another write won. With the backoff below, 16 is
+/// enough for a few hundred concurrent writers on one object. Calling an external admission plugin again also counts as
+/// a conflict.
 const MAX_CONFLICTS: u32 = 16;
-/// Pause after the first lost race; doubles up to the limit, with jitter.
+/// Backoff after the first conflict. Doubles up to `MAX_BACKOFF_MS`, with jitter.
 const INITIAL_BACKOFF_MS: u64 = 1;
 const MAX_BACKOFF_MS: u64 = 50;
 
 #[derive(Default)]
 pub(crate) struct Attempts {
     pub decisions: Decisions,
-    /// This server has all that was committed before the request came.
+    /// True if this server has applied everything that was committed before the request arrived.
     pub fresh: bool,
     conflicts: u32,
 }
 
 impl Attempts {
-    /// Before the first: this server knows whom to ask.
+    /// Starts a write, after ensuring that the admission configuration is loaded.
     pub async fn begin(context: &AdmissionContext) -> Result<Attempts, Status> {
         context.dynamic.initial_sync().await?;
         Ok(Attempts::default())
     }
 
-    /// Waits until this server has all that was committed before.
+    /// Waits until this server has applied all previously committed writes.
     pub async fn refresh(&mut self, store: &Store) -> Result<(), Status> {
         store.ensure_fresh(Freshness::Linearizable).await?;
         self.fresh = true;
         Ok(())
     }
 
-    /// Does what an attempt that ended early needs to come further next time. An error is the request's answer.
+    /// Prepares the next attempt after one halted, by catching up or calling an external plugin. An error is the final
+    /// result of the request.
     pub async fn resume(&mut self, write: &Write<'_>, halt: Halt) -> Result<(), Status> {
         match halt {
             Halt::Rejected(status) if self.fresh => Err(status),
-            // A refusal may rest on state that another server has left behind already.
+            // The rejection may be based on stale state, so catch up and retry.
             Halt::Rejected(_) => self.refresh(&write.context.store).await,
             Halt::Undecided(call) if call.is_repeat && !self.record_conflict() => {
                 Err(Status::modified(&write.target.kind, &write.target.name))
@@ -53,8 +55,8 @@ impl Attempts {
         }
     }
 
-    /// Another write came first: waits a little longer each time, so that racing writers drift apart. False when that
-    /// was the last try.
+    /// Backs off after a conflict, with a growing delay that spreads out racing writers. Returns false if no attempts
+    /// remain.
     pub async fn on_conflict(&mut self) -> bool {
         self.fresh = false;
         backoff(self.conflicts).await;

@@ -1,4 +1,4 @@
-//! Create one object.
+//! The create verb.
 
 use rand::Rng;
 use serde_json::json;
@@ -18,17 +18,18 @@ use crate::request::route::Target;
 use crate::storage::document::Document;
 use crate::storage::store::Stored;
 
-/// Without vowels and look-alikes, as Kubernetes', so that no words appear.
+/// The alphabet of generated name suffixes, as in Kubernetes. It omits vowels and look-alike digits to avoid forming
+/// words.
 const SUFFIX_ALPHABET: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
 const SUFFIX_BYTES: usize = 5;
-/// Longest base of a generated name: with the suffix it stays a DNS label.
+/// Maximum length of a `generateName` prefix, so that the name with its suffix is still a DNS label.
 const MAX_BASE_BYTES: usize = 63 - SUFFIX_BYTES;
 
 pub(crate) struct CreateRequest {
-    /// A collection.
+    /// The collection in which to create the object.
     pub target: Target,
     pub object: Value,
-    /// What was wrong with the text that the object came as.
+    /// Duplicate fields found while parsing the body.
     pub duplicates: Vec<String>,
     pub options: WriteOptions,
 }
@@ -53,15 +54,15 @@ pub(crate) async fn create(caller: &Caller<'_>, request: CreateRequest) -> Resul
     Ok(outcome)
 }
 
-/// How the new object's fields are accounted to their manager.
+/// How the new object's `managedFields` are recorded.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FieldTracking {
     Update,
-    /// Server-side apply has done it already.
+    /// Server-side apply has already recorded them.
     Applied,
 }
 
-/// Creates an object in the form that its kind is changed in, whose types have been checked.
+/// Creates an object that has passed the schema check and been converted to the kind's working version.
 pub(crate) async fn create_checked(
     caller: &Caller<'_>,
     mut target: Target,
@@ -80,7 +81,7 @@ pub(crate) async fn create_checked(
         set_generated_name(&mut object);
     }
     let uid = crate::request::uid::generate();
-    // The one kind that Kubernetes names where its maker does not.
+    // LimitRange is the only kind for which Kubernetes generates a name when none is given.
     if target.kind == *trireme_model::kinds::LIMIT_RANGE && meta::name(&object).is_empty() {
         meta::set_name(&mut object, &uid);
     }
@@ -98,7 +99,8 @@ pub(crate) async fn create_checked(
             Ok(admitted) => admitted,
             Err(halt) => {
                 if let Err(rejection) = Box::pin(attempts.resume(&write, halt)).await {
-                    // An apply whose answer was lost meets the addresses and ports of the object that it made itself.
+                    // A retried apply whose first response was lost conflicts with the IPs and ports of the object that
+                    // it created.
                     return match track {
                         FieldTracking::Applied if store.read(&target.key())?.is_some() => {
                             Err(Status::already_exists(&target.kind, &target.name))
@@ -142,7 +144,7 @@ pub(crate) async fn create_checked(
                 conversion::document(&caller.registry.egress, &target.kind, stored).await?,
             ));
         }
-        // What the refused transaction met has been applied here.
+        // The state that made the transaction fail has already been applied locally.
         if store.read(&target.key())?.is_some() {
             if !generated {
                 return Err(Status::already_exists(&target.kind, &target.name));
@@ -167,7 +169,7 @@ fn admit(
     Ok(review.into_parts())
 }
 
-/// Why an object was not created that always met a taken name, address or port.
+/// Returns the error for a create that kept conflicting on a name, IP or port.
 fn conflict_error(write: &Write<'_>, generated: bool) -> Status {
     let (kind, name) = (&write.kind, &write.target.name);
     if !generated {
@@ -189,7 +191,7 @@ fn conflict_error(write: &Write<'_>, generated: bool) -> Status {
     )
 }
 
-/// Puts the object into the namespace of its path; a body that names another is refused.
+/// Sets the object's namespace from the request path. Rejects a body with a different namespace.
 pub(crate) fn set_request_namespace(target: &Target, object: &mut Value) -> Result<(), Status> {
     match &target.namespace {
         Some(namespace) => {
@@ -203,7 +205,7 @@ pub(crate) fn set_request_namespace(target: &Target, object: &mut Value) -> Resu
             meta::set_namespace(object, &namespace);
         }
         None if target.kind.is_namespaced() => {
-            // The collection of all namespaces.
+            // The request targets the collection across all namespaces.
             return Err(Status::bad_request(
                 "an empty namespace may not be set during creation",
             ));
@@ -213,7 +215,7 @@ pub(crate) fn set_request_namespace(target: &Target, object: &mut Value) -> Resu
     Ok(())
 }
 
-/// The body is of the kind that the path names; missing names are filled in.
+/// Checks that the body's `apiVersion` and `kind`, if set, match the request path.
 pub(crate) fn check_type(kind: &Kind, object: &Value) -> Result<(), Status> {
     check_type_of(&kind.api_version(), kind.kind(), object)
 }
@@ -273,7 +275,7 @@ fn generate_name(base: &str) -> String {
     name
 }
 
-/// Creates an object of our own making; one that exists already is left as it is.
+/// Creates a system object unless it exists. Returns true if it was created.
 pub(crate) async fn ensure(
     caller: &Caller<'_>,
     kind: &Kind,

@@ -1,4 +1,4 @@
-//! Delete one object: at once, after its grace, or once its finalizers are gone.
+//! The delete verb, including graceful deletion, finalizers and propagation policies.
 
 use jiff::{SignedDuration, Timestamp};
 use trireme_model::kinds::{self, Kind};
@@ -16,7 +16,7 @@ use crate::request::route::Target;
 
 const FOREGROUND: &str = "foregroundDeletion";
 const ORPHAN: &str = "orphan";
-/// A pod's grace where neither request nor specification says: Kubernetes' default.
+/// The Kubernetes default grace period, used if neither the request nor the pod spec sets one.
 const DEFAULT_GRACE_SECONDS: i64 = 30;
 
 pub(crate) async fn delete(
@@ -31,7 +31,7 @@ pub(crate) async fn delete(
     remove(caller, target, options).await
 }
 
-/// As [`delete`], for callers that are authorized otherwise (collections).
+/// Deletes an object without authorizing the caller. For callers that have already done so, such as delete collection.
 pub(crate) async fn remove(
     caller: &Caller<'_>,
     target: &Target,
@@ -45,7 +45,7 @@ pub(crate) async fn remove(
     outcome(target, changed, feedback)
 }
 
-/// What becomes of the object as it is.
+/// Decides whether the current object is removed or marked for deletion.
 pub(crate) fn propose(
     write: &Write<'_>,
     options: &DeleteOptions,
@@ -60,7 +60,7 @@ pub(crate) fn propose(
         &options.resource_version,
     )?;
     let mut review = Review::new(write, Some(current), Value::Null);
-    // An eviction was admitted as one.
+    // An eviction has already passed admission as an Eviction.
     if target.subresource.is_none() {
         review.mutate(decisions)?;
         review.validate(decisions)?;
@@ -92,7 +92,7 @@ pub(crate) fn propose(
     Ok((proposal, feedback))
 }
 
-/// Where a deletion does not say what becomes of the dependents, and no earlier one has.
+/// Returns the kind's default propagation policy, unless an earlier deletion has set one.
 fn default_propagation(kind: &Kind, current: &Value) -> Option<Propagation> {
     let finalizers = meta::finalizers(current);
     let has_policy = finalizers
@@ -115,7 +115,7 @@ fn set_propagation(object: &mut Value, propagation: Option<Propagation>) {
     meta::set_finalizers(object, &finalizers);
 }
 
-/// How long the object may still live. Only pods have something to wind down, and only on a node.
+/// Returns the grace period. It is nonzero only for pods that are bound to a node and have not finished.
 fn grace_seconds(kind: &Kind, current: &Value, options: &DeleteOptions) -> i64 {
     if *kind != *kinds::POD {
         return 0;
@@ -129,7 +129,7 @@ fn grace_seconds(kind: &Kind, current: &Value, options: &DeleteOptions) -> i64 {
             .unwrap_or("")
             .to_owned()
     };
-    // Who says nothing about an object that is on its way leaves it there.
+    // A repeated delete without a grace period keeps the existing one.
     if let Some(earlier) = meta::deletion_grace_period_seconds(current)
         && earlier > 0
         && meta::deletion_timestamp(current).is_some()
@@ -147,7 +147,7 @@ fn grace_seconds(kind: &Kind, current: &Value, options: &DeleteOptions) -> i64 {
         .max(0)
 }
 
-/// Marks for deletion. A second request may only shorten the grace.
+/// Sets `deletionTimestamp` and the grace period. A repeated delete can only shorten the grace period.
 fn mark_for_deletion(kind: &Kind, object: &mut Value, grace: i64, now: Timestamp) {
     let began = match (
         meta::deletion_timestamp(object),

@@ -1,4 +1,4 @@
-//! Delete every selected object of a collection.
+//! The deletecollection verb: deletes every object that matches the selectors.
 
 use trireme_model::meta;
 use trireme_model::status::Status;
@@ -35,14 +35,14 @@ pub(crate) async fn delete_collection(
             name: meta::name(&object).to_owned(),
             ..Target::object(&target.kind, meta::namespace(&object), "")
         };
-        // The object that was selected, not a later one of its name.
+        // Use a UID precondition, so that a newer object with the same name is not deleted.
         let options = DeleteOptions {
             uid: meta::uid(&object).to_owned(),
             ..options.clone()
         };
         match remove(caller, &one, &options).await {
             Ok(outcome) => deleted.push(Document::Value(outcome.document.into_value()?)),
-            // Another got there first.
+            // The object was deleted or replaced concurrently.
             Err(status) if matches!(status.code, 404 | 409) => {}
             Err(status) => return Err(status),
         }

@@ -1,4 +1,4 @@
-//! One object.
+//! The get verb.
 
 use trireme_model::status::Status;
 use trireme_model::strategy;

@@ -1,4 +1,5 @@
-//! The one write path: decide on what is there, commit with the precondition that it still is.
+//! Optimistic read-modify-write of one object, like kube-apiserver's `GuaranteedUpdate`. All updates and deletes use
+//! it: the change is computed from the current state and committed only if that state is unchanged.
 
 use bytes::Bytes;
 use trireme_model::kinds::{
@@ -15,28 +16,28 @@ use crate::registry::Registry;
 use crate::request::offload;
 use crate::storage::store::Stored;
 
-/// What to do with an object, decided on its current state.
+/// The change to commit, computed from the object's current state.
 pub(crate) enum Proposal {
-    /// Nothing would change.
+    /// The write is a no-op.
     Unchanged,
-    /// `beside` is what else the commit rests on and changes.
+    /// Store the object. `txn` holds additional preconditions and writes.
     Put { object: Value, txn: Txn },
-    /// Gone; `last` is what the caller and watchers of the deletion see.
+    /// Delete the object. `last` is the final state that the client and watchers see.
     Delete { last: Value, txn: Txn },
 }
 
-/// What came of it.
+/// The result of a guaranteed update.
 #[derive(Debug)]
 pub(crate) enum UpdateResult {
-    /// Stored, or as it already was.
+    /// The stored bytes, whether newly written or unchanged.
     Stored(Stored),
-    /// The same in the form that it is changed in, where it is kept in another one; or as it would have been stored.
+    /// The object in its working version, if that differs from the storage version, or the result of a dry run.
     Decoded(Value),
     Deleted(Value),
 }
 
-/// Changes one existing object. `decide` sees it in the form that its kind is changed in, with its resourceVersion, and runs
-/// on every attempt; what it says of the one that counted is answered.
+/// Updates or deletes an existing object, retrying on conflict. `decide` is called on every attempt with the object in
+/// its working version, including its resourceVersion. Returns the feedback of the final attempt.
 pub(crate) async fn guaranteed_update(
     registry: &Registry,
     write: &Write<'_>,
@@ -45,11 +46,11 @@ pub(crate) async fn guaranteed_update(
     let kind = &write.kind;
     let store = &registry.store;
     let converts = conversion::is_needed(kind);
-    // A binding leaves the metadata as it is, most of which then need not be read and written.
+    // A binding does not change the metadata, so most of it need not be decoded or re-encoded.
     let content_only = write.target.subresource_name() == "binding";
     let key = write.target.key();
     let mut attempts = Attempts::begin(write.context).await?;
-    // What was converted last, so that it is asked for once.
+    // Cache the last conversion, so that the webhook is called once per revision.
     let mut last_converted: Option<(Revision, Value)> = None;
     loop {
         let decided = match store.read(&key)? {
@@ -83,7 +84,7 @@ pub(crate) async fn guaranteed_update(
             }
         };
         let (stored, proposal, feedback) = match decided {
-            // That nothing changes may rest on stale state as a refusal may.
+            // Like a rejection, a no-op may be based on stale state, so catch up and check again.
             Ok((_, Proposal::Unchanged, _)) if !attempts.fresh => {
                 attempts.refresh(store).await?;
                 continue;
@@ -95,7 +96,7 @@ pub(crate) async fn guaranteed_update(
             }
         };
         let proposal = match (proposal, &last_converted) {
-            // Whoever writes an object that is kept in an older version brings it to today's, though nothing else changes.
+            // Any write migrates an object to the current storage version, even if nothing else changes.
             (Proposal::Unchanged, Some((_, current))) if conversion::is_outdated(kind, &stored) => {
                 Proposal::Put {
                     object: current.clone(),
@@ -162,15 +163,15 @@ pub(crate) async fn guaranteed_update(
             };
             return Ok((changed, feedback));
         }
-        // The reply was applied here, so that the next read sees what won.
+        // The failed transaction has been applied locally, so the next read sees the winning write.
         if !attempts.on_conflict().await {
             return Err(Status::modified(&write.target.kind, &write.target.name));
         }
     }
 }
 
-/// Puts an object's new bytes, or ends it, if it is still the one of `revision` (0: none) and all else that the write
-/// rests on is as it was.
+/// Builds the transaction that puts or deletes an object if it still has `revision` (0 if it must not exist), combined
+/// with the additional preconditions and writes.
 pub(crate) fn transaction(
     key: &str,
     revision: Revision,
@@ -192,7 +193,8 @@ pub(crate) fn transaction(
     txn
 }
 
-/// Later requests of this client meet the rules, kinds, webhooks and policies that it has just written.
+/// Waits until a write to RBAC, a CRD, an APIService or admission configuration takes effect on this server, so that
+/// the client's next request observes it.
 pub(crate) async fn wait_until_effective(
     registry: &Registry,
     write: &Write<'_>,

@@ -1,4 +1,4 @@
-//! Many objects, at one revision, in pages.
+//! The list verb: a consistent snapshot of a collection, with pagination.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -17,8 +17,7 @@ use crate::request::route::Target;
 use crate::storage::document::Document;
 use crate::storage::store::{Freshness, Stored, prefix_range, range_error};
 
-/// Keys read at once while looking for selected objects, so that a selective list of a large collection
-/// does not hold all of it in memory.
+/// Number of keys read at a time for a list with selectors, so that a large collection is not held in memory at once.
 const CHUNK_SIZE: usize = 1000;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -33,10 +32,10 @@ pub(crate) enum VersionMatch {
 pub(crate) struct ListRequest {
     pub target: Target,
     pub selection: Selection,
-    /// 0: no limit.
+    /// Maximum number of items per page. 0 means no limit.
     pub limit: usize,
-    /// Bytes of objects after which a page ends, though fewer than `limit` are on it. Such a list does not tell what remains.
-    /// 0: no limit.
+    /// Size in bytes at which a page ends even with fewer than `limit` items. Such a list omits `remainingItemCount`. 0
+    /// means no limit.
     pub limit_bytes: usize,
     pub continue_token: String,
     pub resource_version: String,
@@ -44,7 +43,7 @@ pub(crate) struct ListRequest {
 }
 
 impl ListRequest {
-    /// Everything in the collection.
+    /// Creates a request that lists the whole collection.
     pub fn of(target: Target) -> ListRequest {
         ListRequest {
             target,
@@ -101,7 +100,7 @@ impl Listing {
             self.metadata()
         );
         let mut out = head.into_bytes();
-        // All at once: what grows is copied again and again.
+        // Reserve the space up front to avoid repeated reallocation.
         out.reserve(self.items.iter().map(|item| item.json_bytes() + 1).sum());
         for (index, item) in self.items.iter().enumerate() {
             if index > 0 {
@@ -114,14 +113,14 @@ impl Listing {
     }
 }
 
-/// Where a list goes on: at this revision, from this key.
+/// A continue token: the revision and key at which a paginated list resumes.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Continue {
     v: String,
-    /// 0: at whatever revision is newest, after the token's own revision was compacted.
+    /// The list's revision. 0 means the latest, and is used after the original revision was compacted.
     rv: Revision,
     start: String,
-    /// Objects from there on, where that is known: nobody counts them again.
+    /// The number of remaining objects, if known, so that they need not be counted again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     left: Option<u64>,
 }
@@ -179,7 +178,7 @@ pub(crate) async fn list(caller: &Caller<'_>, request: &ListRequest) -> Result<L
     collect(caller, request).await
 }
 
-/// As [`list`], for callers that are authorized otherwise.
+/// Lists a collection without authorizing the caller. For callers that have already done so.
 pub(crate) async fn collect(caller: &Caller<'_>, request: &ListRequest) -> Result<Listing, Status> {
     let kind = request.target.kind.clone();
     let prefix = kind.prefix(request.target.namespace.as_deref());
@@ -191,10 +190,10 @@ pub(crate) async fn collect(caller: &Caller<'_>, request: &ListRequest) -> Resul
     let mut start = Bytes::from(plan.start.clone().into_bytes());
     let mut items = Vec::new();
     let mut bytes = 0;
-    // Selected or not.
+    // Counts all objects read, including those that the selectors filter out.
     let (mut scanned, mut scanned_bytes) = (0, 0);
     let everything = request.selection.is_everything();
-    // With selectors the rest is not known without reading it.
+    // With selectors, the remaining count is unknown without reading the rest.
     let counted = everything && request.limit_bytes == 0;
     loop {
         let wanted = if request.limit == 0 {
@@ -202,7 +201,7 @@ pub(crate) async fn collect(caller: &Caller<'_>, request: &ListRequest) -> Resul
         } else {
             request.limit - items.len()
         };
-        // One key more than fits tells whether there is more.
+        // Without selectors, read exactly one page. The reply reports whether more keys follow.
         let chunk = if everything && request.limit > 0 {
             wanted
         } else if everything {
@@ -234,7 +233,7 @@ pub(crate) async fn collect(caller: &Caller<'_>, request: &ListRequest) -> Resul
         let mut full = false;
         let count = reply.kvs.len();
         let mut read = 0;
-        // All at once, in case a webhook does it.
+        // Convert the whole chunk at once, so that a conversion webhook is called in batches.
         let mut converted = Vec::new().into_iter();
         if conversion::is_needed(&kind) {
             let stored: Vec<Stored> = reply.kvs.iter().map(Stored::new).collect();
@@ -294,7 +293,7 @@ pub(crate) async fn collect(caller: &Caller<'_>, request: &ListRequest) -> Resul
             let next = String::from_utf8_lossy(&next);
             listing.continue_token = Continue::encode(at, &next, listing.remaining);
         }
-        // The next one like it takes as many seats as this one should have.
+        // Record the collection's size, from which the seats of the next list are estimated.
         if request.continue_token.is_empty() && (!more || listing.remaining.is_some()) {
             let all = scanned + listing.remaining.unwrap_or_default();
             let all_bytes = scanned_bytes * all / scanned.max(1);
@@ -307,7 +306,7 @@ pub(crate) async fn collect(caller: &Caller<'_>, request: &ListRequest) -> Resul
     }
 }
 
-/// The smallest key behind this one.
+/// Returns the smallest key greater than `key`.
 fn next_key(key: &Bytes) -> Bytes {
     let mut next = Vec::with_capacity(key.len() + 1);
     next.extend_from_slice(key);
@@ -328,7 +327,7 @@ fn expired_token(start: &str) -> Status {
     }
 }
 
-/// At which revision a list reads, and from which key.
+/// The revision and start key of a list.
 struct Plan {
     freshness: Freshness,
     exact: Option<Revision>,
@@ -388,7 +387,7 @@ fn plan(request: &ListRequest, prefix: &str) -> Result<Plan, Status> {
         (Some(revision), VersionMatch::NotOlderThan) => {
             plan(Freshness::NotOlderThan(revision), None)
         }
-        // A limited list at a version was exact before there was a way to say so.
+        // For backward compatibility, a paginated list with a resourceVersion but no `resourceVersionMatch` is exact.
         (Some(revision), VersionMatch::Unset) if request.limit > 0 => {
             plan(Freshness::NotOlderThan(revision), Some(revision))
         }

@@ -1,4 +1,4 @@
-//! Change one object by a patch, or by server-side apply.
+//! The patch verb: JSON Patch, merge patch, strategic merge patch and server-side apply.
 
 use trireme_model::status::Status;
 use trireme_model::{Value, apply, complexity, defaults, meta, patch, schema, strategy};
@@ -16,10 +16,10 @@ use crate::request::params::WriteOptions;
 use crate::request::route::Target;
 use crate::storage::store::Freshness;
 
-/// Tries of an apply that finds the object made and deleted by others in turn.
+/// Maximum number of attempts for an apply that races with concurrent creates and deletes.
 const MAX_APPLY_ATTEMPTS: u32 = 8;
 
-/// How objects of a definition can be patched: nothing says how their lists would merge otherwise.
+/// The patch types for custom resources. Strategic merge is not supported, because CRDs define no patch strategies.
 const CUSTOM_RESOURCE_PATCH_TYPES: &[&str] = &[
     "application/json-patch+json",
     "application/merge-patch+json",
@@ -120,7 +120,7 @@ pub(crate) struct ApplyRequest {
     pub options: WriteOptions,
 }
 
-/// Server-side apply: creates the object where it is missing.
+/// Server-side apply. Creates the object if it does not exist.
 pub(crate) async fn server_side(
     caller: &Caller<'_>,
     request: ApplyRequest,
@@ -206,7 +206,7 @@ pub(crate) async fn server_side(
         )
         .await;
         match created {
-            // Someone else made it first: apply to that.
+            // The object was created concurrently, so apply to it.
             Err(status) if status.reason == "AlreadyExists" => backoff(attempt).await,
             Err(status) => return Err(status),
             Ok(mut created) => {
@@ -223,7 +223,7 @@ pub(crate) async fn server_side(
     Err(Status::modified(&target.kind, &target.name))
 }
 
-/// Who applies a Scale applies the one field of the object that it stands for, and meets that field's other owners.
+/// Applies a Scale as the parent object's replicas field, so that it conflicts with that field's other managers.
 async fn apply_scale(
     caller: &Caller<'_>,
     target: &Target,

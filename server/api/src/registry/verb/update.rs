@@ -1,4 +1,4 @@
-//! Replace one object, or a part of it.
+//! The update verb, for objects and their subresources.
 
 use trireme_model::kinds::{self};
 use trireme_model::status::{FieldError, Status};
@@ -18,7 +18,7 @@ use crate::request::params::WriteOptions;
 use crate::request::route::Target;
 use crate::storage::document::Document;
 
-/// Tries of an update that finds the object made and deleted by others in turn.
+/// Maximum number of attempts for a create-on-update that races with concurrent creates and deletes.
 const MAX_CREATE_ATTEMPTS: u32 = 8;
 
 pub(crate) const SCALE_DEFINITION: &str = "io.k8s.api.autoscaling.v1.Scale";
@@ -74,13 +74,13 @@ pub(crate) async fn update(caller: &Caller<'_>, request: UpdateRequest) -> Resul
         }
         caller.authorize("create", &target, None).await?;
         edit.check_identity(&mut object)?;
-        // A uid says that one certain object was meant; a version does not, as in Kubernetes.
+        // As in Kubernetes, a UID prevents create-on-update, but a resourceVersion does not.
         let placeholder = serde_json::json!({ "metadata": { "name": target.name } });
         check_preconditions(&target.kind, &placeholder, meta::uid(&object), "")?;
         let mut new = object.clone();
         meta::clear_resource_version(&mut new);
         match create_checked(caller, target.clone(), new, &options, FieldTracking::Update).await {
-            // Someone else made it first: update that.
+            // The object was created concurrently, so update it.
             Err(status) if status.reason == "AlreadyExists" => backoff(attempt).await,
             Err(status) => return Err(status),
             Ok(mut created) => {
@@ -92,7 +92,7 @@ pub(crate) async fn update(caller: &Caller<'_>, request: UpdateRequest) -> Resul
     Err(Status::modified(&target.kind, &target.name))
 }
 
-/// Refuses an update of a kind that must name the version it replaces, and does not.
+/// Rejects an update without a resourceVersion if the kind does not allow unconditional updates.
 fn check_version(target: &Target, object: &Value) -> Result<(), Status> {
     if strategy::needs_version_on_update(&target.kind) && meta::resource_version(object).is_empty()
     {
@@ -101,7 +101,7 @@ fn check_version(target: &Target, object: &Value) -> Result<(), Status> {
             0,
             "must be specified for an update",
         );
-        // Kubernetes names the resource where it otherwise names the kind.
+        // Kubernetes uses the resource name instead of the kind in this error.
         let (group, plural) = (target.kind.group(), target.kind.plural());
         return Err(Status::invalid_kind(
             group,
@@ -145,7 +145,7 @@ pub(super) fn check_scale(
     )
 }
 
-/// What a write of an object answers with.
+/// Builds the response of a write, converted to the requested version.
 pub(crate) fn outcome(
     target: &Target,
     changed: UpdateResult,
@@ -185,14 +185,15 @@ pub(crate) fn scale_outcome(
     })
 }
 
-/// Makes proposals of wanted objects (in the form that their kind is changed in, types checked).
+/// Turns a desired object into a [`Proposal`]. The object must be in its working version and have passed the schema
+/// check.
 pub(crate) struct Edit<'a> {
     pub write: Write<'a>,
     track: bool,
 }
 
 impl<'a> Edit<'a> {
-    /// `track` is false when server-side apply has accounted the fields to their manager already.
+    /// Creates an edit. `track` is false if server-side apply has already updated `managedFields`.
     pub fn new(
         caller: &Caller<'a>,
         target: &'a Target,
@@ -247,7 +248,8 @@ impl<'a> Edit<'a> {
         self.admit(decisions, current, new, warnings)
     }
 
-    /// The object is still the version that the request names, if it names one; 0 is none.
+    /// Returns a conflict if the request has a resourceVersion other than the current one. An empty value or `0` is
+    /// unconditional.
     fn check_not_modified(&self, current: &Value, named: &Value) -> Result<(), Status> {
         let version = meta::resource_version(named);
         if !["", "0"].contains(&version) && version != meta::resource_version(current) {
@@ -292,22 +294,22 @@ impl<'a> Edit<'a> {
     }
 }
 
-/// An object whose deletion waited for this write goes now.
+/// Proposes to store the object, or to delete it if this write removes the last obstacle to a pending deletion.
 fn proposal(target: &Target, current: &Value, new: Value, txn: Txn) -> Proposal {
     if !deletion_complete(target, &new) {
         return Proposal::Put { object: new, txn };
     }
-    // What goes holds on to nothing that this write would have taken.
+    // Discard the allocations of this write, since the object is being deleted.
     let mut txn = Txn::default();
     service::release_allocations(&target.kind.stored(), current, &mut txn);
     Proposal::Delete { last: new, txn }
 }
 
-/// Marked for deletion, and nothing holds it any longer.
+/// Returns true if the object is marked for deletion and has no finalizers or grace period left.
 pub(crate) fn deletion_complete(target: &Target, object: &Value) -> bool {
     let has_finalizers = !meta::finalizers(object).is_empty()
         || target.kind == *kinds::NAMESPACE && !namespace_finalizers(object).is_empty();
-    // A pod's node, not its last finalizer, ends its grace.
+    // During a pod's grace period, its node completes the deletion, even if the last finalizer is removed.
     let graceful = meta::deletion_grace_period_seconds(object).is_some_and(|seconds| seconds > 0);
     meta::deletion_timestamp(object).is_some() && !has_finalizers && !graceful
 }

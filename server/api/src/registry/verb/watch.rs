@@ -1,4 +1,4 @@
-//! What happens to a collection from a revision on, without gap or repeat.
+//! The watch verb: streams a collection's changes from a revision, without gaps or duplicates.
 
 mod frame;
 
@@ -24,17 +24,17 @@ use crate::request::route::Target;
 use crate::storage::document::Document;
 use crate::storage::store::{Freshness, prefix_range, range_error};
 
-/// A watch that nobody limited ends after a random time between these, as kube-apiserver's, so that
-/// clients spread over servers again after one was away.
+/// A watch without a timeout ends after a random time between this and `MAX_TIMEOUT`, as in kube-apiserver. This
+/// rebalances clients after a server was down.
 const MIN_TIMEOUT: Duration = Duration::from_secs(1800);
 const MAX_TIMEOUT: Duration = Duration::from_secs(3600);
-/// How often a quiet watch says which revision it has reached. kube-apiserver's minute is too seldom for
-/// clients that want to resume after compaction; a bookmark costs some 200 bytes.
+/// Interval between bookmarks on an idle watch. kube-apiserver's one minute is too long for clients to resume after
+/// compaction, and a bookmark costs only about 200 bytes.
 const BOOKMARK_INTERVAL: Duration = Duration::from_secs(10);
-/// How often a quiet watch checks that this server still has contact with the quorum. It must exceed the interval of the
-/// replica's progress reports, which a check restarts.
+/// How often an idle watch checks that this server still has contact with the quorum. It must exceed the interval of
+/// the replica's progress reports, which a check restarts.
 const QUORUM_CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// Items handed on at once: bounds the memory of one frame of a large initial list.
+/// Maximum number of items per batch, which bounds the memory used by a large initial list.
 const MAX_BATCH: usize = 256;
 
 #[derive(Clone, Debug)]
@@ -49,7 +49,7 @@ pub(crate) struct WatchRequest {
 }
 
 pub(crate) enum Item {
-    /// An object that was there when the watch began.
+    /// An object that existed when the watch started.
     Initial(Document),
     Event {
         event_type: EventType,
@@ -59,17 +59,17 @@ pub(crate) enum Item {
         revision: Revision,
         initial_events_end: bool,
     },
-    /// The last item.
+    /// An error that ends the watch.
     Error(Status),
 }
 
-/// An open watch. Whoever reads it slowly reads from the store, until compaction overtakes him.
+/// An open watch. A slow consumer reads past events from the store until they are compacted.
 pub(crate) struct Watcher {
     registry: Arc<Registry>,
     pub kind: Kind,
     selection: Selection,
     initial: VecDeque<Document>,
-    /// Say when `initial` has been sent.
+    /// True if an initial-events-end bookmark must follow `initial`.
     mark_initial_end: bool,
     source: Option<Watch>,
     failure: Option<Status>,
@@ -123,7 +123,7 @@ pub(crate) async fn watch(caller: &Caller<'_>, request: WatchRequest) -> Result<
     let (start, end) = prefix_range(&kind.prefix(request.target.namespace.as_deref()));
     let source = match store.replica().watch(start, end, after) {
         Ok(source) => Some(source),
-        // Once past the checks, errors come as events, as kube-apiserver's do.
+        // As in kube-apiserver, errors after validation are sent as watch events.
         Err(error) => {
             failure = Some(range_error(error));
             None
@@ -175,7 +175,7 @@ fn check_options(request: &WatchRequest) -> Result<(), Status> {
 }
 
 impl Watcher {
-    /// The next items, at least one; `None` when the watch has ended.
+    /// Returns the next non-empty batch of items, or `None` when the watch has ended.
     pub async fn next(&mut self) -> Option<Vec<Item>> {
         if !self.initial.is_empty() {
             let count = self.initial.len().min(MAX_BATCH);
@@ -199,11 +199,12 @@ impl Watcher {
             let wake = self.next_bookmark.min(self.deadline).min(check);
             let received = tokio::select! {
                 received = tokio::time::timeout_at(wake, source.next()) => received,
-                // Clients go on at another server at once, instead of being cut off when patience ends.
+                // End immediately on shutdown, so that clients reconnect to another server instead of being cut off at
+                // the drain timeout.
                 () = self.registry.closing.cancelled() => return None,
             };
             if self.kind.is_from_crd() {
-                // What its definition says may have changed. Where there is none any more, the watch ends.
+                // The CRD may have changed. If it was deleted, the watch ends.
                 let (kinds, old) = (self.registry.crds.kinds(), &self.kind);
                 let now = kinds.find(old.group(), old.version(), old.plural())?;
                 self.kind = now.clone();
@@ -220,7 +221,8 @@ impl Watcher {
                     if now >= self.deadline {
                         self.source = None;
                     } else if self.registry.store.check_quorum_contact().await.is_err() {
-                        // Nothing would ever come. The client goes on at another server.
+                        // Without a quorum no events can arrive. End the watch so that the client reconnects to another
+                        // server.
                         return None;
                     } else if now < self.next_bookmark {
                         continue;
@@ -264,7 +266,8 @@ impl Watcher {
         }
     }
 
-    /// What an event means to this watcher, whose selectors may match the object before or after it only.
+    /// Returns the event type that this watcher sees, depending on whether its selectors match the object before and
+    /// after the event.
     fn classify(&self, shared: &SharedEvent) -> Result<Option<EventType>, Status> {
         let deleted = shared.event().kind == EventKind::Delete;
         let existed = shared.event().previous.is_some();

@@ -1,4 +1,5 @@
-//! The order of members in JSON means nothing, and yet clients' own tests compare texts. Where they do, it is Kubernetes'.
+//! JSON field ordering. The order has no meaning, but some clients' tests compare serialized text, so these cases use
+//! Kubernetes' order.
 
 use serde::{Serialize, Serializer};
 use serde_json::Value;
@@ -13,12 +14,12 @@ const STATUS: &[&str] = &[
     "details",
     "code",
 ];
-/// Of its details, and of their causes.
+/// The field order of a Status's `details` and `causes`.
 const DETAILS: &[&str] = &[
     "name", "group", "kind", "uid", "causes", "reason", "message",
 ];
 
-/// A value whose maps begin with these members.
+/// Serializes a value with the given fields first.
 struct Ordered<'a>(&'a Value, &'static [&'static str]);
 
 impl Serialize for Ordered<'_> {
@@ -44,15 +45,15 @@ impl Serialize for Ordered<'_> {
     }
 }
 
-/// A Status as a line.
+/// Serializes a Status as one JSON line.
 pub(super) fn status(status: &Value) -> Vec<u8> {
-    // A value is always written.
+    // Serializing a JSON value cannot fail.
     let mut line = serde_json::to_vec(&Ordered(status, STATUS)).unwrap_or_default();
     line.push(b'\n');
     line
 }
 
-/// Moves the kind of an object that was written without spaces to its beginning.
+/// Moves the `kind` field to the start of a compact JSON object, in place.
 pub(crate) fn kind_first(json: &mut [u8]) {
     const KIND: &[u8] = b",\"kind\":\"";
     let (mut depth, mut in_text, mut at) = (0, false, 0);
@@ -66,7 +67,7 @@ pub(crate) fn kind_first(json: &mut [u8]) {
             b',' if depth == 1 && json[at..].starts_with(KIND) => {
                 if let Some(name) = json[at + KIND.len()..].iter().position(|it| *it == b'"') {
                     let length = KIND.len() + name + 1;
-                    // The comma goes behind it.
+                    // Move the comma from before the field to after it.
                     json[at..at + length].rotate_left(1);
                     json[1..at + length].rotate_right(length);
                 }

@@ -1,5 +1,5 @@
-//! What a request asks for, in names alone: enough to authorize it, to queue it and to note it, also where this server knows no
-//! kind for it.
+//! Request info, like kube-apiserver's `RequestInfo`: the verb and resource derived from the method and path alone. It
+//! is enough for authorization, flow control and auditing, even if this server does not serve the kind.
 
 use http::{Method, Request};
 use trireme_model::kinds::NAMESPACE;
@@ -8,7 +8,7 @@ use super::Target;
 use crate::request::attributes::Attributes;
 use crate::request::params::Params;
 
-/// In Kubernetes' words. What a request does not say is empty; `resource` is where its path names none.
+/// The verb and resource of a request. Missing parts are empty; `resource` is empty for a non-resource path.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct RequestInfo<'a> {
     pub verb: &'a str,
@@ -22,7 +22,7 @@ pub(crate) struct RequestInfo<'a> {
 }
 
 impl<'a> RequestInfo<'a> {
-    /// A request for a path that is no resource.
+    /// Returns the info for a non-resource request.
     pub fn non_resource<B>(request: &'a Request<B>) -> RequestInfo<'a> {
         let verb = match *request.method() {
             Method::GET => "get",
@@ -40,7 +40,7 @@ impl<'a> RequestInfo<'a> {
         }
     }
 
-    /// Any request, with the [segments](super::segments) of its path.
+    /// Returns the info for any request, given the [segments](super::segments) of its path.
     pub fn parse<B>(request: &'a Request<B>, segments: &'a [String]) -> RequestInfo<'a> {
         let non_resource = RequestInfo::non_resource(request);
         let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
@@ -55,7 +55,7 @@ impl<'a> RequestInfo<'a> {
         };
         let (namespace, rest) = match rest {
             [] => return non_resource,
-            // A namespace lies in itself.
+            // A Namespace object counts as being in its own namespace.
             ["namespaces", name] | ["namespaces", name, "status" | "finalize"] => (*name, rest),
             ["namespaces", namespace, rest @ ..] => (*namespace, rest),
             all => ("", all),
@@ -100,7 +100,7 @@ impl<'a> RequestInfo<'a> {
         }
     }
 
-    /// Whether it reaches into an object, for as long as the client likes.
+    /// Returns true for long-running subresources, such as exec, log and proxy.
     pub fn is_long_running(&self) -> bool {
         matches!(
             self.subresource,
@@ -108,7 +108,7 @@ impl<'a> RequestInfo<'a> {
         )
     }
 
-    /// As roles see it.
+    /// Returns the attributes for authorization.
     pub fn attributes(&self) -> Attributes<'a> {
         Attributes {
             verb: self.verb,
@@ -122,7 +122,7 @@ impl<'a> RequestInfo<'a> {
         }
     }
 
-    /// As flow schemas see it.
+    /// Returns the target for FlowSchema matching.
     pub fn flow_target(&self) -> trireme_flowcontrol::Target<'a> {
         match self.resource {
             "" => trireme_flowcontrol::Target::Path(self.path),

@@ -1,5 +1,5 @@
-//! What is otherwise with browsers: they show their certificate for whichever site asks, run what a pod answers as if it were
-//! this server's, and cannot give a WebSocket a header.
+//! Protections for browser clients. Browsers present their client certificate on cross-site requests (CSRF), run
+//! proxied pod content with this server's origin, and cannot set headers on a WebSocket.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -7,22 +7,23 @@ use http::header::{self, AsHeaderName};
 use http::{HeaderMap, HeaderValue, Request};
 use trireme_model::status::Status;
 
-/// Kubernetes' way to carry a token among a WebSocket's protocols.
+/// The Kubernetes WebSocket subprotocol prefix that carries a bearer token.
 const TOKEN_PROTOCOL: &str = "base64url.bearer.authorization.k8s.io.";
 
 fn text(headers: &HeaderMap, name: impl AsHeaderName) -> Option<&str> {
     headers.get(name).map(|it| it.to_str().unwrap_or_default())
 }
 
-/// Whether a browser itself is connected. Other clients send any origin with their WebSockets, and behind `kubectl proxy`
-/// the site is that program's. No page can add the proxy's header to a request elsewhere: nothing here grants it.
+/// Returns true if a browser is connected directly. Other WebSocket clients send arbitrary origins, and behind `kubectl
+/// proxy` the origin is the proxy's. A page cannot forge `X-Forwarded-For` on a cross-origin request, because this
+/// server grants no CORS permissions.
 pub(super) fn is_browser(headers: &HeaderMap) -> bool {
     let agent = text(headers, header::USER_AGENT).unwrap_or_default();
     (agent.starts_with("Mozilla/") || headers.contains_key("sec-fetch-site"))
         && !headers.contains_key("x-forwarded-for")
 }
 
-/// Refuses what another site has made a browser ask.
+/// Rejects cross-site requests, based on `Sec-Fetch-Site` and `Origin`.
 pub(super) fn check_site<B>(request: &Request<B>) -> Result<(), Status> {
     let headers = request.headers();
     let host = request.uri().authority().map(http::uri::Authority::as_str);
@@ -42,14 +43,16 @@ pub(super) fn check_site<B>(request: &Request<B>) -> Result<(), Status> {
     ))
 }
 
-/// Makes an answer a site of its own, which has neither the dashboard's token nor the use of the certificate.
+/// Sandboxes a response in an opaque origin, so that its scripts can use neither the dashboard's token nor the client
+/// certificate.
 pub(super) fn isolate(headers: &mut HeaderMap) {
     let sandbox = HeaderValue::from_static("sandbox allow-scripts allow-forms allow-downloads");
     headers.append(header::CONTENT_SECURITY_POLICY, sandbox);
     headers.remove("service-worker-allowed");
 }
 
-/// Moves a token from among the protocols to where tokens are, so that no node or pod gets it.
+/// Moves a bearer token from the WebSocket subprotocols to the `Authorization` header, so that it is not forwarded to a
+/// node or pod.
 pub(super) fn take_token(headers: &mut HeaderMap) -> Result<(), Status> {
     let offered = headers.get_all(header::SEC_WEBSOCKET_PROTOCOL).iter();
     let offered = offered.flat_map(|it| it.to_str().unwrap_or_default().split(','));

@@ -1,5 +1,5 @@
-//! The dashboard's place on the port. Its files are everybody's; its questions are authenticated, wait for their turn, and are
-//! counted and noted like any request.
+//! Serves the dashboard on the API port. Its static files are public. Its queries go through authentication, flow
+//! control, metrics and auditing like any other request.
 
 use std::sync::Arc;
 
@@ -27,8 +27,8 @@ pub(super) struct Dashboard {
 }
 
 impl Port {
-    /// Also serves what `file` has for a path, and what is asked below the path `questions`: `answer` says that in JSON, and
-    /// decides who may know.
+    /// Adds the dashboard. `file` returns the static file for a path. `query_handler` authorizes requests under
+    /// `query_prefix` and returns their JSON response.
     #[must_use]
     pub fn with_dashboard(
         mut self,
@@ -46,10 +46,11 @@ impl Port {
 }
 
 impl Api {
-    /// Whether somebody may do this with all objects of a kind in a namespace; in every one, if that is empty.
+    /// Checks that the user may perform `verb` on all objects of a kind in a namespace, or in all namespaces if
+    /// `namespace` is empty.
     ///
     /// # Errors
-    /// The refusal that such a request would get.
+    /// Returns the error that such a request would get.
     pub fn permits(
         &self,
         user: &Identity,
@@ -69,10 +70,10 @@ impl Api {
         self.authorizer().check(user, &attributes)
     }
 
-    /// Whether somebody may read a path that is no resource.
+    /// Checks that the user may `get` a non-resource path.
     ///
     /// # Errors
-    /// The refusal that such a request would get.
+    /// Returns the error that such a request would get.
     pub fn permits_path(&self, user: &Identity, path: &str) -> Result<(), Status> {
         let attributes = Attributes {
             verb: "get",
@@ -83,7 +84,7 @@ impl Api {
     }
 }
 
-/// Answers a request that is not gRPC.
+/// Handles a non-gRPC request: a dashboard file, a dashboard query or a REST request.
 pub(super) async fn handle_http(
     api: &Arc<Api>,
     pages: Option<&Dashboard>,

@@ -131,7 +131,7 @@ mod tests {
         assert_eq!(frame.into_trailers().unwrap()["grpc-status"], "14");
         assert!(body.frame().await.is_none() && first.close.is_cancelled());
 
-        // A client that comes back has found nothing better.
+        // A client that reconnects has found no better server, so its stream stays open.
         let mut body = connection(&lost)
             .apply(true, response(StatusCode::OK))
             .into_body();

@@ -1,10 +1,10 @@
-//! Parts of stored objects, read without the rest.
+//! Reads parts of a stored object without decoding all of it.
 
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::Error;
 
-/// All that tells whether an object is on its way out.
+/// The only field needed to tell whether an object is terminating.
 #[derive(Deserialize)]
 struct DeletionProbe {
     metadata: DeletionMetadata,
@@ -17,7 +17,7 @@ struct DeletionMetadata {
 }
 
 pub(super) fn is_terminating(json: &[u8]) -> Result<bool, Error> {
-    // Asked of its namespace for every object that is made.
+    // Fast path: every create checks this on its namespace.
     if std::str::from_utf8(json).is_ok_and(|text| !text.contains("deletionTimestamp")) {
         return Ok(false);
     }
@@ -25,7 +25,7 @@ pub(super) fn is_terminating(json: &[u8]) -> Result<bool, Error> {
     Ok(object.metadata.deletion_timestamp.is_some())
 }
 
-/// Where a map in JSON ends whose first brace has been read: behind its last one.
+/// Returns the offset just past the closing brace of a JSON object whose opening brace has already been consumed.
 pub(super) fn end_of_map(json: &[u8]) -> Option<usize> {
     let mut depth = 1;
     let (mut quoted, mut escaped) = (false, false);

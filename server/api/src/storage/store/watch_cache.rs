@@ -1,4 +1,5 @@
-//! What requests go by, made of the objects that this replica has below a prefix, and kept up with them.
+//! Watch caches: in-memory state derived from the objects under a key prefix of the local replica, kept up to date by
+//! list and watch.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,18 +9,18 @@ use trireme_state::{Event, Revision};
 
 use super::{Store, prefix_range};
 
-/// Before all is read anew when its watch has ended.
+/// Delay before relisting after a watch ends.
 const RELOAD_DELAY: Duration = Duration::from_millis(100);
 
 pub(crate) trait WatchCache: Send + 'static {
-    /// What it follows, for the log.
+    /// What the cache holds, for log messages.
     const DESCRIPTION: &'static str;
 
-    /// Takes all as it is now, and answers with the revision of that.
+    /// Rebuilds the cache from the current objects and returns the revision of the read.
     fn reload(&mut self, store: &Store) -> Result<Revision, String>;
 
-    /// Takes what has happened up to `revision`, which may be nothing. Where there are few objects that hardly ever change, to
-    /// read them all again is enough.
+    /// Applies the events up to `revision`, which may be none. A cache of a few rarely changing objects can simply
+    /// reload.
     fn apply_events(
         &mut self,
         store: &Store,
@@ -28,7 +29,7 @@ pub(crate) trait WatchCache: Send + 'static {
     ) -> Result<(), String>;
 }
 
-/// Reads what is there before it answers, and follows it as long as the answer is kept.
+/// Loads the cache synchronously, then keeps it up to date until the returned handle is dropped.
 pub(crate) fn spawn_watch_cache<F: WatchCache>(
     store: Store,
     prefix: String,
@@ -55,7 +56,7 @@ pub(crate) fn spawn_watch_cache<F: WatchCache>(
     }))
 }
 
-/// Until the watch ends; says why.
+/// Applies events until the watch ends, and returns the reason.
 async fn run_watch(
     store: &Store,
     prefix: &str,

@@ -1,4 +1,5 @@
-//! Which nodes a DaemonSet's pods belong on, and how a pod says so. The scheduler binds them as it does all others.
+//! DaemonSet pod placement: decides which nodes should run a daemon pod and pins each pod to its node with node
+//! affinity. The scheduler then binds it like any other pod.
 
 use std::sync::Arc;
 
@@ -10,22 +11,22 @@ use k8s_openapi::api::core::v1::{
 use crate::scheduler::{allows_node, tolerates};
 use crate::view::node_of;
 
-/// A node, and a DaemonSet's pods on it.
+/// A node and the DaemonSet's pods on it.
 pub(super) struct NodePlacement<'v> {
     pub node: &'v str,
-    /// Whether one of its pods should run there.
+    /// True if the node should run a daemon pod.
     pub should_run: bool,
-    /// Whether one that runs there may stay.
+    /// True if a daemon pod that is already on the node may keep running.
     pub should_continue_running: bool,
     pub pods: Vec<&'v Arc<Pod>>,
-    /// Of these, the ones of the newest template, and the others.
+    /// The pods that use the current template. The others are in `outdated`.
     pub updated: Vec<&'v Arc<Pod>>,
     pub outdated: Vec<&'v Arc<Pod>>,
 }
 
 const NODE_NAME: &str = "metadata.name";
 
-/// What befalls a node and does not concern what has to run on every one.
+/// Node condition taints that every daemon pod tolerates automatically.
 const AUTOMATIC_TOLERATIONS: [(&str, &str); 6] = [
     ("node.kubernetes.io/not-ready", "NoExecute"),
     ("node.kubernetes.io/unreachable", "NoExecute"),
@@ -54,14 +55,14 @@ fn add_tolerations(spec: &mut PodSpec) {
     }
 }
 
-/// A pod of the template that is not for any node yet.
+/// Returns the template's pod spec with the automatic tolerations added, not yet pinned to a node.
 pub(super) fn daemon_pod_spec(template: &PodTemplateSpec) -> PodSpec {
     let mut spec = template.spec.clone().unwrap_or_default();
     add_tolerations(&mut spec);
     spec
 }
 
-/// Whether such a pod should run on the node, and whether one that does may stay.
+/// Returns whether a pod with this spec should run on the node, and whether an existing one may keep running.
 pub(super) fn should_run_on_node(pod_spec: &PodSpec, node: &Node) -> (bool, bool) {
     let name = node.metadata.name.as_deref();
     let named = pod_spec.node_name.as_deref().filter(|it| !it.is_empty());
@@ -81,7 +82,8 @@ pub(super) fn should_run_on_node(pod_spec: &PodSpec, node: &Node) -> (bool, bool
     (runs, stays)
 }
 
-/// Makes the pod one for this node: whatever the template asks of nodes is known to hold there.
+/// Pins the pod to `node` by replacing its required node affinity. The node is already known to satisfy the template's
+/// affinity.
 pub(super) fn pin_to_node(pod: &mut Pod, node: &str) {
     let Some(spec) = pod.spec.as_mut() else {
         return;
@@ -102,7 +104,7 @@ pub(super) fn pin_to_node(pod: &mut Pod, node: &str) {
     });
 }
 
-/// The node that a pod is on, or was made for.
+/// Returns the node that a daemon pod is bound or pinned to.
 pub(super) fn target_node_name(pod: &Pod) -> Option<&str> {
     node_of(pod).or_else(|| {
         let affinity = pod

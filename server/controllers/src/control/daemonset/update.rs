@@ -1,4 +1,5 @@
-//! Which pods of a DaemonSet go and which nodes get one, within the bounds of its update strategy.
+//! DaemonSet updates: chooses the pods to delete and the nodes that get a new pod, within the limits of the update
+//! strategy.
 
 use std::sync::Arc;
 
@@ -13,14 +14,14 @@ use crate::intent::Plan;
 use crate::pod::{availability, finished_at, is_terminating, phase_of};
 use crate::view::View;
 
-/// So long a failed pod stays before another takes its place: one that fails at once shall not keep the cluster busy.
+/// Delay before a failed pod is replaced, so that a pod that fails immediately does not cause a hot loop.
 const FAILED_POD_BACKOFF: SignedDuration = SignedDuration::from_secs(10);
 
 #[derive(Default)]
 pub(super) struct Steps<'v> {
-    /// Nodes that get a pod.
+    /// Nodes on which to create a pod.
     pub created: Vec<&'v str>,
-    /// Pods that go, and why.
+    /// Pods to delete, each with a reason.
     pub deleted: Vec<(&'v Arc<Pod>, &'static str)>,
 }
 
@@ -56,7 +57,8 @@ pub(super) fn steps<'v>(
     steps
 }
 
-/// Takes away what failed and what is one too many. Whether the place is as it should be, but for its template.
+/// Deletes a node's terminated and duplicate pods. Returns true if there are none, so that the node can take part in a
+/// rolling update.
 fn cleanup_node<'v>(
     view: &View,
     placement: &NodePlacement<'v>,
@@ -83,7 +85,7 @@ fn cleanup_node<'v>(
                 .push((pod, "the daemon pod terminated and must be replaced"));
         }
     }
-    // While one is replaced with surge there is one of either template.
+    // During a surge update, a node may have one old and one new pod.
     let is_old = |pod: &&Arc<Pod>| placement.outdated.iter().any(|old| Arc::ptr_eq(old, pod));
     let surplus: Vec<&Arc<Pod>> = if may_surge {
         let (old, new): (Vec<_>, Vec<_>) = alive.iter().copied().partition(is_old);
@@ -121,7 +123,7 @@ impl Bounds {
         let surge = amount(rolling.and_then(|it| it.max_surge.as_ref()));
         let unavailable = amount(rolling.and_then(|it| it.max_unavailable.as_ref()));
         Bounds {
-            // Were both nothing, nothing would ever change.
+            // If both limits were 0, the update could never progress.
             unavailable: if surge == 0 { unavailable.max(1) } else { 0 },
             surge,
         }
@@ -142,13 +144,13 @@ impl Bounds {
         let mut next = Vec::new();
         for placement in placements {
             match (alive(&placement.outdated), alive(&placement.updated)) {
-                // On its way out, with another to come.
+                // The pod is terminating, and a replacement will follow.
                 (None, None) => in_progress += 1,
                 (None, Some(new)) => in_progress += usize::from(!is_available(new)),
                 (Some(old), Some(new)) if is_available(new) => steps.deleted.push((old, reason)),
                 (Some(_), Some(_)) => in_progress += 1,
                 (Some(old), None) if is_available(old) => next.push((placement, old)),
-                // It serves nobody: nothing is lost by replacing it.
+                // The old pod is unavailable, so replacing it does not reduce availability.
                 (Some(_), None) if self.surge > 0 => steps.created.push(placement.node),
                 (Some(old), None) => {
                     in_progress += 1;

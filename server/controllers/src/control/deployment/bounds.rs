@@ -1,9 +1,10 @@
-//! `maxSurge` and `maxUnavailable` in pods, and how a change of size is shared among ReplicaSets.
+//! Rollout limits: resolves `maxSurge` and `maxUnavailable` to pod counts, and implements proportional scaling across
+//! ReplicaSets.
 
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentStrategy, RollingUpdateDeployment};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-/// The bounds of a rollout, in pods.
+/// The limits of a rollout, as pod counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Bounds {
     pub replicas: i32,
@@ -53,7 +54,7 @@ impl Bounds {
     pub fn of(deployment: &Deployment) -> Bounds {
         let replicas = desired_replicas(deployment);
         if is_recreate(deployment) {
-            // Nothing beside the wanted pods, and all of them may be away.
+            // `Recreate` never surges, and may take all pods down at once.
             return Bounds {
                 replicas,
                 max_surge: 0,
@@ -69,7 +70,7 @@ impl Bounds {
             replicas,
             false,
         );
-        // With both at zero (rounded down, say) nothing could ever move.
+        // If both limits were 0 (for example after rounding down), the rollout could never progress.
         if max_surge == 0 && max_unavailable == 0 {
             max_unavailable = 1;
         }
@@ -89,9 +90,9 @@ impl Bounds {
     }
 }
 
-/// What is the size of a ReplicaSet after its share of a resize by `to_add` pods, of which
-/// `added` are given to others already: in proportion to its size when the Deployment was
-/// `max_total_before` pods at most.
+/// Returns a ReplicaSet's size after proportional scaling. `to_add` is the total change in replicas, of which `added`
+/// has already been assigned to other ReplicaSets. `max_total_before` is the Deployment's replicas plus surge when this
+/// ReplicaSet was last scaled.
 pub(super) fn proportional_size(
     size: i32,
     bounds: &Bounds,
@@ -107,7 +108,7 @@ pub(super) fn proportional_size(
     }
     let scaled = i64::from(size) * i64::from(bounds.max_total());
     let before = i64::from(max_total_before.max(1));
-    // Rounded half up; all numbers are positive.
+    // Round half up. All operands are positive.
     let share = (2 * scaled + before) / (2 * before) - i64::from(size);
     let share = i32::try_from(share).unwrap_or(i32::MAX);
     let allowed = to_add - added;
@@ -150,7 +151,7 @@ mod tests {
 
     #[test]
     fn scales_replica_sets_proportionally() {
-        // 10 + 3 at most, 8 old and 5 new, becomes 20 + 5.
+        // Scale from 10 replicas + 3 surge (8 old and 5 new pods) to 20 + 5.
         let bounds = Bounds {
             replicas: 20,
             max_surge: 5,

@@ -1,4 +1,4 @@
-//! The numbered history of a Deployment: one ReplicaSet a revision, kept in annotations.
+//! Deployment revision history. Each ReplicaSet is one revision, numbered in its annotations.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ const REVISION_HISTORY: &str = "deployment.kubernetes.io/revision-history";
 pub(super) const DESIRED_REPLICAS: &str = "deployment.kubernetes.io/desired-replicas";
 pub(super) const MAX_REPLICAS: &str = "deployment.kubernetes.io/max-replicas";
 
-/// Annotations of a Deployment that say something about itself and not about its template.
+/// Deployment annotations that are not copied to its ReplicaSets.
 const ANNOTATIONS_TO_SKIP: [&str; 6] = [
     "kubectl.kubernetes.io/last-applied-configuration",
     REVISION,
@@ -22,7 +22,7 @@ const ANNOTATIONS_TO_SKIP: [&str; 6] = [
     "deprecated.deployment.rollback.to",
 ];
 
-/// Longest history kept in an annotation, as in Kubernetes; the oldest numbers go first.
+/// Maximum length of the revision history annotation, as in Kubernetes. The oldest revisions are dropped first.
 const MAX_HISTORY_CHARACTERS: usize = 2000;
 
 pub(super) fn annotation<'a>(metadata: &'a ObjectMeta, name: &str) -> Option<&'a str> {
@@ -33,7 +33,7 @@ pub(super) fn integer_annotation(metadata: &ObjectMeta, name: &str) -> Option<i6
     annotation(metadata, name)?.parse().ok()
 }
 
-/// The number the newest template gets when it is not the newest revision yet.
+/// Returns the revision number that follows the highest one among the old ReplicaSets.
 pub(super) fn next_revision(old: &[ReplicaSet]) -> i64 {
     old.iter()
         .filter_map(|set| integer_annotation(&set.metadata, REVISION))
@@ -46,15 +46,15 @@ fn annotations(set: &mut ReplicaSet) -> &mut BTreeMap<String, String> {
     set.metadata.annotations.get_or_insert_default()
 }
 
-/// Notes the size of the Deployment that a ReplicaSet was last scaled for: what proportional
-/// scaling reads, and how a resize is told from a rollout.
+/// Records on a ReplicaSet the Deployment size for which it was last scaled. Proportional scaling reads these
+/// annotations, and they distinguish a scaling event from a rollout.
 pub(super) fn set_replicas_annotations(set: &mut ReplicaSet, bounds: &Bounds) {
     let annotations = annotations(set);
     annotations.insert(DESIRED_REPLICAS.to_owned(), bounds.replicas.to_string());
     annotations.insert(MAX_REPLICAS.to_owned(), bounds.max_total().to_string());
 }
 
-/// Gives the ReplicaSet of the newest template its number and the Deployment's annotations.
+/// Sets the revision of the new ReplicaSet and copies the Deployment's annotations to it.
 pub(super) fn annotate_newest(set: &mut ReplicaSet, deployment: &Deployment, revision: i64) {
     let annotations = annotations(set);
     for (name, value) in deployment.metadata.annotations.iter().flatten() {

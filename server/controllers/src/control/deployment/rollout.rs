@@ -1,7 +1,7 @@
-//! The sizes of a Deployment's ReplicaSets: what each should be next.
+//! Rollout scaling: computes the next size of each of a Deployment's ReplicaSets.
 //!
-//! A [`Rollout`] holds working copies of the ReplicaSets. Functions here change the copies; what
-//! differs from the original in the end becomes a write.
+//! A [`Rollout`] holds working copies of the ReplicaSets. The functions here modify the copies, and every copy that
+//! ends up different from its original is written.
 
 use k8s_openapi::api::apps::v1::ReplicaSet;
 
@@ -10,16 +10,17 @@ use super::revision::{
     DESIRED_REPLICAS, MAX_REPLICAS, integer_annotation, set_replicas_annotations,
 };
 
-/// One ReplicaSet under change.
+/// The working copy of one ReplicaSet in a rollout.
 #[derive(Clone, Debug)]
 pub(super) struct Member {
     pub set: ReplicaSet,
-    /// As the view has it.
+    /// The unmodified ReplicaSet from the view.
     pub original: ReplicaSet,
-    /// Pods of it that are available now: never more than its status, its spec or its pods say.
+    /// Number of available pods: the minimum of `status.availableReplicas`, `spec.replicas` and the count of available
+    /// pods in the view.
     pub available: i32,
-    /// Pods of it that are neither finished nor being deleted; more than its size while the
-    /// ReplicaSet has not been seen to yet.
+    /// Number of pods that are neither finished nor terminating. Exceeds `spec.replicas` until the ReplicaSet
+    /// controller has scaled down.
     pub active: i32,
 }
 
@@ -28,9 +29,9 @@ pub(super) struct Member {
 pub(super) struct Rollout {
     pub bounds: Bounds,
     pub recreate: bool,
-    /// Of the Deployment's present template.
+    /// The ReplicaSet of the Deployment's current template.
     pub newest: Option<Member>,
-    /// All others, oldest first.
+    /// The other ReplicaSets, oldest first.
     pub old: Vec<Member>,
 }
 
@@ -46,7 +47,7 @@ impl Member {
         replicas_of(&self.set)
     }
 
-    /// Sets the size, and notes the Deployment's with it.
+    /// Sets `spec.replicas` and records the Deployment's size in annotations. Returns true if the size changed.
     fn resize(&mut self, size: i32, bounds: &Bounds) -> bool {
         let changed = self.size() != size;
         if changed {
@@ -66,11 +67,11 @@ impl Rollout {
         self.members().map(Member::size).sum()
     }
 
-    /// The Deployment was resized since its ReplicaSets were last scaled.
+    /// Returns true if the Deployment was scaled since its ReplicaSets were last scaled.
     pub fn is_scaling_event(&self) -> bool {
         let active = || self.members().filter(|member| member.size() > 0);
         if self.recreate && active().count() > 1 {
-            // Nothing is shared between old and new here: the old ones go first.
+            // `Recreate` does not scale old and new ReplicaSets proportionally. The old ones are scaled down first.
             return false;
         }
         active().any(|it| {
@@ -79,13 +80,14 @@ impl Rollout {
         })
     }
 
-    /// How large the newest ReplicaSet may be now.
+    /// Returns the size that the new ReplicaSet may have at this step.
     pub fn newest_size(&self, current: i32) -> i32 {
         let desired = self.bounds.replicas;
         if current >= desired || self.recreate {
             return desired;
         }
-        // By size or by pods, whichever is more: surplus pods that are still there take room, too.
+        // Use the larger of the replica count and the active pod count, because excess pods that still exist also count
+        // against `maxSurge`.
         let taken: i32 = self.members().map(|it| it.size().max(it.active)).sum();
         let headroom = self.bounds.max_total() - taken;
         if headroom <= 0 {
@@ -94,7 +96,7 @@ impl Rollout {
         current + headroom.min(desired - current)
     }
 
-    /// Brings the newest ReplicaSet nearer to its size. Answers whether it changed.
+    /// Scales the new ReplicaSet towards the desired replica count. Returns true if it changed.
     pub fn scale_newest(&mut self) -> bool {
         let Some(current) = self.newest.as_ref().map(Member::size) else {
             return false;
@@ -106,8 +108,8 @@ impl Rollout {
             .is_some_and(|newest| newest.resize(size, &bounds))
     }
 
-    /// Takes pods from the old ReplicaSets as far as the newest one replaces them: first those that
-    /// are not available anyway, then, oldest first, as many as keep `min_available`.
+    /// Scales down the old ReplicaSets as far as the new one has replaced them. Unavailable pods are removed first,
+    /// then available ones, oldest ReplicaSet first, as long as `min_available` remain.
     pub fn scale_down_old(&mut self) -> bool {
         let newest = self.newest.as_ref();
         let newest_unavailable = newest.map_or(0, |it| (it.size() - it.available).max(0));
@@ -127,7 +129,7 @@ impl Rollout {
             }
         }
         let available: i32 = self.members().map(|it| it.available).sum();
-        // What is available lies within the sizes, so this stays within the limit, too.
+        // Available counts never exceed replica counts, so this also stays within `limit`.
         let mut spare = available - min_available;
         for member in &mut self.old {
             let cut = member.size().min(spare);
@@ -141,7 +143,7 @@ impl Rollout {
         taken > 0
     }
 
-    /// Recreate: every old ReplicaSet to nothing.
+    /// Scales every old ReplicaSet to 0, as the `Recreate` strategy requires.
     pub fn scale_old_to_zero(&mut self) -> bool {
         let bounds = self.bounds;
         let mut changed = false;
@@ -151,7 +153,7 @@ impl Rollout {
         changed
     }
 
-    /// Follows a resize of the Deployment without moving the rollout on.
+    /// Applies a change of the Deployment's replica count without advancing the rollout.
     pub fn resize(&mut self) {
         let bounds = self.bounds;
         let active = self.members().filter(|member| member.size() > 0).count();
@@ -197,7 +199,7 @@ impl Rollout {
             .chain(self.old.iter_mut().rev())
             .filter(|member| member.size() > 0)
             .collect();
-        // The largest first; of equals the newer one when growing, the older one when shrinking.
+        // Sort largest first. Ties favor the newer ReplicaSet when scaling up and the older one when scaling down.
         if to_add < 0 {
             members.reverse();
         }
@@ -212,7 +214,7 @@ impl Rollout {
             added += size - member.size();
             sizes.push(size);
         }
-        // What rounding left over goes to the largest.
+        // The largest ReplicaSet gets the rounding remainder.
         if let Some(first) = sizes.first_mut() {
             *first = (*first + to_add - added).max(0);
         }

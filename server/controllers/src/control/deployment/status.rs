@@ -1,5 +1,5 @@
-//! A Deployment's status: counts over its ReplicaSets and the conditions Available, Progressing
-//! and ReplicaFailure.
+//! Deployment status: replica counts summed over the ReplicaSets, and the `Available`, `Progressing` and
+//! `ReplicaFailure` conditions.
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentCondition, DeploymentStatus, ReplicaSet};
@@ -16,10 +16,10 @@ const COMPLETE: &str = "NewReplicaSetAvailable";
 const TIMED_OUT: &str = "ProgressDeadlineExceeded";
 const PAUSED: &str = "DeploymentPaused";
 
-/// Kubernetes' way of saying that there is no deadline.
+/// The `progressDeadlineSeconds` value that Kubernetes uses for "no deadline".
 const NO_DEADLINE: i32 = i32::MAX;
 
-/// What became of the newest ReplicaSet in this decision.
+/// Whether this reconciliation created the new ReplicaSet or found an existing one.
 #[derive(Clone, Debug)]
 pub(super) enum Newest {
     Created(String),
@@ -29,7 +29,7 @@ pub(super) enum Newest {
 
 pub(super) struct Outcome {
     pub status: DeploymentStatus,
-    /// When the progress deadline passes.
+    /// Time until the progress deadline expires.
     pub requeue_after: Option<SignedDuration>,
 }
 
@@ -45,8 +45,8 @@ fn find_condition<'a>(
     conditions.iter().find(|condition| condition.type_ == type_)
 }
 
-/// Puts a condition in place. One with the same status and reason stays as it is; the time of the
-/// last transition moves only with the status.
+/// Sets a condition, unless it already has this status and reason. `lastTransitionTime` changes only when the status
+/// does.
 fn set_condition(
     conditions: &mut Vec<DeploymentCondition>,
     type_: &str,
@@ -87,8 +87,8 @@ fn sum(rollout: &Rollout, count: impl Fn(&ReplicaSet) -> Option<i32>) -> i32 {
         .sum()
 }
 
-/// The status as it should be, from the ReplicaSets as the view has them. `collisions` counts names
-/// that were taken by a ReplicaSet of another template.
+/// Computes the Deployment's status from the ReplicaSets in the view. `collisions` is the `collisionCount`: how often a
+/// ReplicaSet name was already taken by another template.
 pub(super) fn status(
     deployment: &Deployment,
     rollout: &Rollout,
@@ -165,7 +165,7 @@ pub(super) fn status(
     }
 }
 
-/// A pause stops the deadline's clock; its end starts it anew.
+/// Updates `Progressing` on pause and resume. Pausing suspends the progress deadline, and resuming restarts it.
 fn sync_paused_condition(conditions: &mut Vec<DeploymentCondition>, paused: bool, now: Timestamp) {
     let reason =
         find_condition(conditions, PROGRESSING).and_then(|condition| condition.reason.clone());
@@ -203,7 +203,7 @@ fn report_new_replica_set(
     }
 }
 
-/// How messages name what progresses.
+/// The ReplicaSet or Deployment that `Progressing` messages refer to.
 struct Subject {
     text: String,
     generation: i64,
@@ -237,7 +237,7 @@ fn sync_progress_condition(
     let existing_reason = existing.as_ref().and_then(|it| it.reason.as_deref());
     let (replicas, updated) = (count(new.replicas), count(new.updated_replicas));
     if replicas == updated && existing_reason == Some(COMPLETE) {
-        // Done; that pods fail later is no failure of the rollout.
+        // The rollout is complete. Later pod failures do not count against it.
         return None;
     }
     let complete = updated == bounds.replicas
@@ -282,11 +282,11 @@ fn sync_progress_condition(
         set_condition(conditions, PROGRESSING, "False", TIMED_OUT, message, now);
         return None;
     }
-    // One second more, so that the deadline has passed for certain when we look again.
+    // Add a second so that the deadline has certainly expired at the next reconciliation.
     Some(expires.duration_since(now) + SignedDuration::from_secs(1))
 }
 
-/// A ReplicaSet whose pods are refused makes the Deployment say so.
+/// Copies the `ReplicaFailure` condition to the Deployment from a ReplicaSet whose pods are being rejected.
 fn sync_replica_failure(conditions: &mut Vec<DeploymentCondition>, rollout: &Rollout) {
     let failed = rollout.members().find_map(|member| {
         let conditions = member.original.status.as_ref()?.conditions.as_ref()?;
@@ -308,7 +308,7 @@ fn sync_replica_failure(conditions: &mut Vec<DeploymentCondition>, rollout: &Rol
     }
 }
 
-/// Whether a rollout has nothing left to do.
+/// Returns true if the rollout is complete.
 pub(super) fn is_complete(deployment: &Deployment, rollout: &Rollout) -> bool {
     let status = deployment.status.clone().unwrap_or_default();
     let desired = rollout.bounds.replicas;

@@ -1,11 +1,11 @@
-//! Pod templates: when two are the same, and the short hash that names their ReplicaSet.
+//! Pod template comparison, and the `pod-template-hash` that names a template's ReplicaSet.
 
 use k8s_openapi::api::core::v1::PodTemplateSpec;
 
 use crate::digest::{encode_safe, fnv1a};
 use trireme_model::typed::Written;
 
-/// Tells the pods of a Deployment's ReplicaSets apart.
+/// Label that distinguishes the pods of a Deployment's ReplicaSets.
 pub(crate) const HASH_LABEL: &str = "pod-template-hash";
 
 fn normalized(template: &PodTemplateSpec) -> PodTemplateSpec {
@@ -20,13 +20,13 @@ fn normalized(template: &PodTemplateSpec) -> PodTemplateSpec {
     template
 }
 
-/// Equal but for the hash label, which only the ReplicaSet's copy carries.
+/// Returns true if two templates are equal apart from the hash label, which only the ReplicaSet's copy has.
 pub(super) fn equal_ignore_hash(one: &PodTemplateSpec, other: &PodTemplateSpec) -> bool {
     normalized(one) == normalized(other)
 }
 
-/// The hash of a template, salted with the number of collisions met so far. It is stored in names,
-/// so its definition must not change: FNV-1a over the template as JSON with sorted keys.
+/// Returns the hash of a template, salted with the collision count. The hash is part of stored object names, so its
+/// definition must not change: FNV-1a over the template as JSON with sorted keys.
 pub(super) fn hash(template: &PodTemplateSpec, collision_count: i32) -> String {
     let canonical = normalized(template).write().unwrap_or_default().to_string();
     let salted = format!("{canonical}{collision_count}");

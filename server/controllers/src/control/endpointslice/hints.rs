@@ -1,8 +1,9 @@
-//! For which zones or nodes an endpoint is meant: nodes lead connections to near endpoints by these hints.
+//! EndpointSlice topology hints, which nodes use to route connections to nearby endpoints.
 //!
-//! `trafficDistribution` means each endpoint for where it is. With the annotation `service.kubernetes.io/topology-mode: Auto`
-//! each zone gets endpoints in proportion to the processors of its nodes, lent from other zones where its own are too few, and
-//! hints are left out where they would overload anybody: Kubernetes' safeguards, with its numbers.
+//! With `trafficDistribution`, each endpoint is hinted for its own zone or node. With the annotation
+//! `service.kubernetes.io/topology-mode: Auto` (Topology Aware Routing), each zone gets endpoints in proportion to its
+//! nodes' allocatable CPU, borrowed from other zones if it has too few. Hints are omitted if they would overload an
+//! endpoint. The safeguards and thresholds are those of Kubernetes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,23 +18,23 @@ use crate::control::nodelifecycle::ready_status;
 use crate::intent::EventRecord;
 use crate::view::{Object, View};
 
-/// By its names of today and of old.
+/// The deprecated and the current name of the topology mode annotation.
 const MODE_ANNOTATIONS: [&str; 2] = [
     "service.kubernetes.io/topology-aware-hints",
     "service.kubernetes.io/topology-mode",
 ];
 const ZONE: &str = "topology.kubernetes.io/zone";
-/// Nodes with one of these labels do not count: they run the cluster's own.
+/// Nodes with one of these labels are control plane nodes and do not count towards a zone's CPU.
 const CONTROL_PLANE_LABELS: [&str; 2] = [
     "node-role.kubernetes.io/control-plane",
     "node-role.kubernetes.io/master",
 ];
-/// How much more than its share an endpoint may get.
+/// Fraction by which an endpoint's traffic may exceed an even share.
 const OVERLOAD_THRESHOLD: f64 = 0.2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Mode {
-    /// Everybody is led to everybody.
+    /// No hints: every client may use every endpoint.
     Disabled,
     SameTopology {
         nodes: bool,
@@ -56,12 +57,12 @@ fn mode(service: &Service) -> Mode {
     }
 }
 
-/// Whether the nodes' processors decide the Service's hints.
+/// Returns true if the Service's hints are allocated in proportion to each zone's CPU.
 pub(super) fn is_proportional(service: &Service) -> bool {
     mode(service) == Mode::Proportional
 }
 
-/// What a node counts for: its zone and its processors in thousandths; `None` for one that does not count.
+/// Returns a node's zone and allocatable CPU in millicores, or `None` for a control plane or unready node.
 pub(super) fn weight(object: Option<&Object>) -> Option<(Option<String>, i128)> {
     weight_of(object?.node()?)
 }
@@ -96,7 +97,7 @@ fn of_zone(name: &str) -> Option<Vec<ForZone>> {
     }])
 }
 
-/// Gives the endpoints of one address family their hints, and answers what people are to be told of it.
+/// Sets the hints on the endpoints of one IP family. Returns an event if proportional hints were enabled or disabled.
 pub(super) fn set_hints(
     view: &View,
     service: &Service,
@@ -141,7 +142,7 @@ pub(super) fn set_hints(
     }
 }
 
-/// The zones that endpoints are meant for now, by identity.
+/// Returns the zone that each endpoint is currently hinted for, keyed by pod UID.
 fn current_hints(existing: &[&Arc<EndpointSlice>]) -> BTreeMap<String, String> {
     let endpoints = existing.iter();
     let endpoints = endpoints.flat_map(|slice| slice.endpoints.iter().flatten());
@@ -176,7 +177,7 @@ fn set_proportional_hints(
     Ok(())
 }
 
-/// How many endpoints a zone gets.
+/// The desired, minimum and maximum number of endpoints for a zone.
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct ZoneAllocation {
     desired: f64,
@@ -223,8 +224,8 @@ fn zone_allocations(
     Ok(cpus.into_iter().map(share).collect())
 }
 
-/// The zone that each endpoint is meant for. What it is now stays as long as nobody is overloaded, so that a change of one
-/// endpoint does not change others.
+/// Returns the zone to hint for each endpoint. Existing hints are kept as long as no endpoint is overloaded, so that
+/// changing one endpoint does not reassign others.
 fn assign_zones(
     shares: &BTreeMap<String, ZoneAllocation>,
     own: &BTreeMap<String, String>,
@@ -246,7 +247,7 @@ fn assign_zones(
         return kept;
     }
     let mut zones = own.clone();
-    // What each zone has too much, and what it lacks, as far as that is negative.
+    // Each zone's surplus of endpoints. A negative value is a deficit.
     let mut surplus: BTreeMap<&str, f64> = BTreeMap::new();
     for (zone, share) in shares {
         surplus.insert(zone, in_zone(own, zone) as f64 - share.desired);
@@ -286,7 +287,7 @@ mod tests {
             .collect()
     }
 
-    /// Endpoints by the zone that they are in.
+    /// Builds test endpoints from a count per zone.
     fn endpoints(counts: &[(&str, usize)]) -> BTreeMap<String, String> {
         let all = counts.iter().flat_map(|(zone, count)| {
             (0..*count).map(move |number| (format!("{zone}-{number:02}"), (*zone).to_owned()))
@@ -310,7 +311,7 @@ mod tests {
         assert!(zone_allocations(&nodes(&[("a", 4000)]), 9).is_err());
         assert!(zone_allocations(&nodes(&[("a", 4000), ("b", 0)]), 9).is_err());
         assert!(zone_allocations(&[(None, 4000)], 9).is_err());
-        // Three endpoints for two even zones: one of them would be overloaded.
+        // With three endpoints in two equal zones, one endpoint would be overloaded.
         assert!(zone_allocations(&even, 3).is_err());
     }
 
@@ -324,7 +325,7 @@ mod tests {
         let chosen = assign_zones(&shares, &uneven, &none);
         assert_eq!(counts(&chosen), [("a", 4), ("b", 4)]);
         assert_eq!(chosen["b-00"], "b");
-        // It is at rest, and stays so while one endpoint is exchanged for another.
+        // The allocation is stable, even when one endpoint is replaced.
         assert_eq!(assign_zones(&shares, &uneven, &chosen), chosen);
         let mut others = uneven.clone();
         others.remove("a-06");

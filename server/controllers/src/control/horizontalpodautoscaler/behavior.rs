@@ -1,4 +1,5 @@
-//! How quickly an autoscaler goes where its metrics point: not back and forth, and not too far at once.
+//! HPA scaling behavior (`spec.behavior`): stabilization windows that prevent flapping, and policies that limit the
+//! rate of scaling.
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::autoscaling::v2::{
@@ -7,13 +8,13 @@ use k8s_openapi::api::autoscaling::v2::{
 
 use crate::view::ScalingHistory;
 
-/// Pods go when they were not needed for so long, where an autoscaler does not say.
+/// Default stabilization window for scaling down.
 const SCALE_DOWN_WINDOW_SECONDS: i32 = 300;
-/// Of the speeds that hold where an autoscaler has none.
+/// Period of the default scaling policies.
 const PERIOD_SECONDS: i32 = 15;
 const PODS_IN_PERIOD: i32 = 4;
 
-/// A number of pods, with the reason for it in Kubernetes' words.
+/// A replica count, with the Kubernetes condition reason and message that explain it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Recommendation {
     pub replicas: i32,
@@ -59,7 +60,8 @@ impl ScaleLimiter<'_> {
         self.now - SignedDuration::from_secs(seconds.into())
     }
 
-    /// The size within all that was recommended lately: upwards the least of it, downwards the most.
+    /// Applies the stabilization windows: scales up only to the lowest recent recommendation, and down only to the
+    /// highest.
     pub fn stabilize(&self, desired: i32) -> Recommendation {
         let window = |up: bool, otherwise: i32| {
             let given = self.rules(up).stabilization_window_seconds;
@@ -92,7 +94,7 @@ impl ScaleLimiter<'_> {
         }
     }
 
-    /// The size as far as bounds and speed allow it.
+    /// Clamps the desired replica count to the minimum, the maximum and the scaling policies.
     pub fn apply_limits(&self, desired: i32) -> Recommendation {
         let size = |replicas, reason, message| Recommendation {
             replicas,
@@ -141,7 +143,7 @@ impl ScaleLimiter<'_> {
         )
     }
 
-    /// How far the policies let it go by now.
+    /// Returns the furthest replica count that the scaling policies currently allow in one direction.
     fn limit(&self, up: bool) -> i32 {
         let rules = self.rules(up);
         let select = rules.select_policy.as_deref();
@@ -159,7 +161,7 @@ impl ScaleLimiter<'_> {
                 (_, false) => (f64::from(before) - share) as i32,
             }
         });
-        // `Min` is the policy that changes least.
+        // `selectPolicy: Min` picks the policy that allows the smallest change.
         let limit = match up == (select == Some("Min")) {
             true => limits.min(),
             false => limits.max(),

@@ -1,5 +1,5 @@
-//! How many pods one metric asks for: as many as bring its value to what is wanted. Pods that nothing is known of count so
-//! that less changes.
+//! HPA replica calculator: computes the replica count that brings one metric to its target value. Pods without metrics
+//! are counted conservatively, so that they dampen the change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,39 +18,41 @@ use crate::key::ObjectKey;
 use crate::pod::{condition, is_terminating, phase_of};
 use crate::view::PodUsage;
 
-/// For so long after its start a pod's CPU counts only where it was ready all the time that was measured.
+/// For this long after a pod starts, its CPU usage counts only if it was ready for the whole sample window
+/// (`--horizontal-pod-autoscaler-cpu-initialization-period`).
 const CPU_INITIALIZATION_PERIOD: SignedDuration = SignedDuration::from_mins(5);
-/// A pod that got unready earlier after its start has never been ready.
+/// A pod that became unready within this time after its start is treated as never having been ready
+/// (`--horizontal-pod-autoscaler-initial-readiness-delay`).
 const INITIAL_READINESS_DELAY: SignedDuration = SignedDuration::from_secs(30);
-/// What a ratio may be off without a change, where an autoscaler does not say.
+/// Default tolerance: how far the usage ratio may differ from 1 without scaling.
 const DEFAULT_TOLERANCE: f64 = 0.1;
 
 type Pods = BTreeMap<ObjectKey, PodUsage>;
-/// Thousandths by pod.
+/// Values in milli-units, by pod name.
 pub(super) type PodValues = BTreeMap<String, i64>;
 
-/// What a metric is compared with, beside its own target.
+/// The inputs for evaluating a metric, other than its own spec.
 pub(super) struct MetricContext<'a> {
     pub now: Timestamp,
     pub namespace: &'a str,
-    /// All that the target's selector picks.
+    /// All pods that the scale target's selector matches.
     pub pods: &'a [Arc<Pod>],
     pub usage: &'a Pods,
-    /// What an adapter has said of a metric: thousandths by the names of the objects.
+    /// Returns the metrics adapter's values for a custom or external metric, in milli-units by object name.
     pub custom_metric_values: &'a dyn Fn(&MetricSpec) -> Result<Vec<(String, i64)>, String>,
-    /// The size that the target asks for.
+    /// The scale target's `spec.replicas`.
     pub replicas: i32,
     pub behavior: Option<&'a HorizontalPodAutoscalerBehavior>,
 }
 
 pub(super) struct Proposal {
     pub replicas: i32,
-    /// What asks for them.
+    /// Description of the metric that proposed this replica count.
     pub metric: String,
     pub status: MetricStatus,
 }
 
-/// Why a metric asks for nothing: for the event and the condition, and for whoever counts the metrics.
+/// The reason that a metric could not be evaluated, for the event, the condition and the count of invalid metrics.
 pub(super) struct Failure {
     pub reason: &'static str,
     pub message: String,
@@ -95,12 +97,12 @@ pub(super) fn empty_status(metric: &MetricSpec) -> MetricStatus {
     }
 }
 
-/// What was found of a resource.
+/// The result of evaluating a per-pod metric.
 pub(super) struct Calculation {
     pub replicas: i32,
-    /// Of what the pods request, in per cent.
+    /// Usage as a percentage of the pods' requests.
     utilization: Option<i32>,
-    /// Of a pod, in thousandths.
+    /// Average value per pod, in milli-units.
     pub average: i64,
 }
 
@@ -126,16 +128,17 @@ impl Calculation {
     }
 }
 
-/// What a resource is compared with.
+/// The target value of a per-pod metric.
 pub(super) enum UsageTarget {
-    /// So many per cent of what the pods request.
+    /// A percentage of the pods' requests.
     Utilization { percent: i32, requests: PodValues },
-    /// So much for each pod.
+    /// An average value per pod.
     Average(i64),
 }
 
 impl UsageTarget {
-    /// How far the pods are from it, with what they use: a share of their requests, and each on average.
+    /// Returns the ratio of current to target usage, the utilization in percent of requests, and the average usage per
+    /// pod.
     fn ratio(&self, used: &PodValues) -> Result<(f64, Option<i32>, i64), String> {
         let total: i64 = used.values().sum();
         let average = total / i64::try_from(used.len()).unwrap_or(i64::MAX).max(1);
@@ -154,7 +157,7 @@ impl UsageTarget {
         }
     }
 
-    /// What a pod is taken to use where there is too much of them and nothing is known of it.
+    /// Returns the usage to assume for a pod without metrics when scaling down.
     fn fallback_usage(&self, pod: &str) -> i64 {
         match self {
             UsageTarget::Average(desired) => *desired,
@@ -193,17 +196,17 @@ fn calculate_for_resource(
     found().map_err(|error| format!("failed to get {resource} {what}: {error}"))
 }
 
-/// Pods by what is known of them.
+/// Pods grouped by readiness and by whether they have metrics.
 #[derive(Default)]
 pub(super) struct PodGroups {
     pub ready: usize,
-    /// Begin, or are not ready: what they use says nothing yet.
+    /// Pods that are starting or unready, so their usage is not meaningful yet.
     pub unready: BTreeSet<String>,
-    /// Run, but were not measured.
+    /// Running pods without metrics.
     pub missing: BTreeSet<String>,
 }
 
-/// What the pods use, and which of them it is not known of.
+/// Returns the resource usage of the ready pods, and the groups of pods whose usage is unknown.
 fn group_pods(
     context: &MetricContext<'_>,
     resource: &str,
@@ -263,7 +266,8 @@ fn group_pods(
     Ok((used, groups))
 }
 
-/// Whether a pod's CPU says anything: not while it starts, which takes more than its work does.
+/// Returns true if a pod's CPU sample is usable. Samples taken during startup are not, because startup uses more CPU
+/// than normal operation.
 fn is_cpu_sample_usable(pod: &Pod, usage: &PodUsage, now: Timestamp) -> bool {
     let status = pod.status.as_ref();
     let started = status.and_then(|status| status.start_time.as_ref());
@@ -273,7 +277,7 @@ fn is_cpu_sample_usable(pod: &Pod, usage: &PodUsage, now: Timestamp) -> bool {
         return false;
     };
     if started.0 + CPU_INITIALIZATION_PERIOD > now {
-        // Objects' times have whole seconds.
+        // Truncate to whole seconds, the precision of object timestamps.
         let window = SignedDuration::from_secs(usage.window.as_secs());
         return ready.status != "False" && usage.until >= changed.0 + window;
     }
@@ -285,7 +289,7 @@ pub(super) fn milli(quantity: &RawQuantity) -> Option<i64> {
     i64::try_from(quantity.milli()).ok()
 }
 
-/// What each pod requests; sidecars count, too.
+/// Returns each pod's request for the resource, including sidecar containers.
 fn requests(
     pods: &[Arc<Pod>],
     resource: &str,
@@ -322,7 +326,7 @@ fn requests(
     Ok(all)
 }
 
-/// Whether a ratio is so near to one that nothing has to change.
+/// Returns true if the usage ratio is within the tolerance of 1, so that no scaling is needed.
 pub(super) fn within_tolerance(
     ratio: f64,
     behavior: Option<&HorizontalPodAutoscalerBehavior>,
@@ -337,9 +341,9 @@ pub(super) fn within_tolerance(
     (1.0 - below..=1.0 + above).contains(&ratio)
 }
 
-/// The pods that are needed of those that use so much more or less than they should.
+/// Returns the replica count that brings the usage ratio of `pods` pods to 1.
 pub(super) fn replicas_for_ratio(ratio: f64, pods: usize) -> i32 {
-    // Conversion of numbers that are too large ends at the largest.
+    // The cast from float to integer saturates.
     (ratio * pods as f64).ceil() as i32
 }
 
@@ -393,7 +397,7 @@ pub(super) fn calculate_replicas(
 mod tests {
     use super::*;
 
-    /// Ratio of what `used` asks for, with each pod requesting 100.
+    /// Returns the replica count for the usage in `used`, with a request of 100 per pod and a target of 50%.
     fn replicas_for(used: &[i64], missing: usize, unready: usize, replicas: i32) -> i32 {
         let name = |index: usize| format!("pod-{index}");
         let all = used.len() + missing + unready;
@@ -431,7 +435,7 @@ mod tests {
 
     #[test]
     fn missing_and_unready_pods_dampen_scaling() {
-        // As if they used nothing, or all that they request.
+        // Such pods are assumed to use nothing when scaling up, and their full request when scaling down.
         assert_eq!(replicas_for(&[100, 100], 1, 0, 3), 4);
         assert_eq!(replicas_for(&[100, 100], 0, 1, 3), 4);
         assert_eq!(replicas_for(&[60, 60], 0, 2, 4), 4);

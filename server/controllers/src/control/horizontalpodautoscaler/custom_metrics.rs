@@ -1,5 +1,5 @@
-//! Metrics that others measure: of pods by names of their own, of any object, of what is outside the cluster. Adapters
-//! answer for them; whoever feeds the view asks them [`metric_queries`].
+//! Custom and external metrics for the HPA: the `Pods`, `Object` and `External` metric sources. Metrics adapters serve
+//! them. The code that feeds the view sends the adapters the queries from [`metric_queries`].
 
 use std::collections::BTreeSet;
 
@@ -25,7 +25,7 @@ use crate::view::{MetricQuery, View};
 const CUSTOM: &str = "custom.metrics.k8s.io";
 const EXTERNAL: &str = "external.metrics.k8s.io";
 
-/// What adapters have to be asked for the autoscalers that there are.
+/// Returns the metrics adapter queries that the existing HPAs need.
 pub fn metric_queries(view: &View) -> BTreeSet<MetricQuery> {
     let mut queries = BTreeSet::new();
     for (key, autoscaler) in &view.objects.horizontal_pod_autoscalers {
@@ -42,14 +42,14 @@ pub fn metric_queries(view: &View) -> BTreeSet<MetricQuery> {
     queries
 }
 
-/// A selector as queries have it.
+/// Formats a label selector as a query parameter value.
 pub(super) fn format_selector(selector: &LabelSelector) -> String {
     let value = serde_json::to_value(selector).unwrap_or_default();
     let selector = selector::LabelSelector::from_json(&value);
     selector.map(|it| it.to_string()).unwrap_or_default()
 }
 
-/// `None` for metrics of resources, and of objects of a kind that there is not.
+/// Builds the adapter query for a metric. Returns `None` for resource metrics and for objects of an unknown kind.
 fn build_query(
     kinds: &Kinds,
     namespace: &str,
@@ -100,7 +100,7 @@ fn build_query(
     Some(make_query(EXTERNAL, path, "labelSelector", &source.metric))
 }
 
-/// What an adapter has said of a metric: thousandths by the names of the objects.
+/// Returns the metrics adapter's values for a metric, in milli-units by object name.
 pub(super) fn metric_values(
     view: &View,
     namespace: &str,
@@ -207,7 +207,7 @@ fn positive_target(given: Option<&RawQuantity>) -> Option<i64> {
         .filter(|target_value| *target_value > 0)
 }
 
-/// So much for each pod.
+/// Evaluates a `Pods` metric against its target average value per pod.
 fn calculate_for_pods(
     context: &MetricContext<'_>,
     metric: &MetricSpec,
@@ -240,7 +240,8 @@ fn calculate_for_pods(
     calculate_replicas(context, used, &groups, &UsageTarget::Average(target_value))
 }
 
-/// So much in all, or for each pod that the target asks for.
+/// Evaluates an `Object` or `External` metric against its target, which is either a total value or an average per
+/// replica.
 fn calculate_for_value(
     context: &MetricContext<'_>,
     metric: &MetricSpec,
@@ -294,7 +295,7 @@ mod tests {
         serde_json::from_value(value).unwrap()
     }
 
-    /// The size that is wanted of three running pods.
+    /// Returns the replica count that a metric proposes for three running pods.
     fn size(metric_of: serde_json::Value, cached: &[(&str, i64)]) -> i32 {
         let pod = |name: &str| {
             let ready = json!({"type": "Ready", "status": "True"});

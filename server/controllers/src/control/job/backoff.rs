@@ -1,4 +1,5 @@
-//! How often pods have failed, and how long the next one waits for it: ten seconds, then twice as long each time.
+//! Exponential backoff for a Job's failed pods. The delay before a replacement starts at 10 seconds and doubles with
+//! each failure.
 
 use std::sync::Arc;
 
@@ -10,7 +11,8 @@ use crate::pod::{finished_at, phase_of};
 const INITIAL_BACKOFF: SignedDuration = SignedDuration::from_secs(10);
 const MAX_BACKOFF: SignedDuration = SignedDuration::from_secs(600);
 
-/// Of an index: failures before this pod that count against its limit, and those that its Job ignores.
+/// Pod annotation with the number of earlier failures of its index that count against `backoffLimitPerIndex`.
+/// `IGNORED_FAILURE_COUNT_ANNOTATION` has those that the pod failure policy ignored.
 pub(super) const FAILURE_COUNT_ANNOTATION: &str = "batch.kubernetes.io/job-index-failure-count";
 pub(super) const IGNORED_FAILURE_COUNT_ANNOTATION: &str =
     "batch.kubernetes.io/job-index-ignored-failure-count";
@@ -30,12 +32,12 @@ pub(super) fn ignored(pod: &Pod) -> i32 {
     number(pod, IGNORED_FAILURE_COUNT_ANNOTATION)
 }
 
-/// By which the last of an index' failures is told.
+/// Returns a sort key that orders the failed pods of an index, with the latest one greatest.
 pub(super) fn order(pod: &Pod) -> (i32, Option<Timestamp>) {
     (failures(pod) + ignored(pod), finished_at(pod))
 }
 
-/// How long the next pod has to wait after so many failures in a row, the last of them at `last`.
+/// Returns the remaining backoff after `count` consecutive failures, the latest of which occurred at `last`.
 pub(super) fn remaining(
     count: i32,
     last: Option<Timestamp>,
@@ -48,7 +50,7 @@ pub(super) fn remaining(
     left.is_positive().then_some(left)
 }
 
-/// The same for a Job's pods all together: only failures after the last success count.
+/// Returns the remaining backoff for a Job as a whole. Only failures since the last success count.
 pub(super) fn remaining_for_job(pods: &[&Arc<Pod>], now: Timestamp) -> Option<SignedDuration> {
     let of_phase = |phase: &'static str| {
         let pods = pods.iter().filter(move |pod| phase_of(pod) == phase);

@@ -1,4 +1,4 @@
-//! Whether a Job is to end, how, and why.
+//! Job outcome: decides whether a Job has succeeded or failed, and why.
 
 use jiff::SignedDuration;
 use k8s_openapi::api::batch::v1::{Job, JobSpec};
@@ -16,7 +16,7 @@ pub(super) struct Outcome {
 }
 
 impl Outcome {
-    /// What is said while pods are still going, and when they are gone.
+    /// Returns the interim condition, set while pods are still terminating, and the terminal condition.
     pub fn conditions(&self) -> (&'static str, &'static str) {
         if self.succeeded {
             ("SuccessCriteriaMet", "Complete")
@@ -26,7 +26,7 @@ impl Outcome {
     }
 }
 
-/// Every reason for an end: once one is in the status it is the one, whatever else happens.
+/// All reasons for a Job to finish. Once one is recorded in the status, it does not change.
 const REASONS: [&str; 7] = [
     "CompletionsReached",
     "SuccessPolicy",
@@ -120,7 +120,7 @@ pub(super) fn outcome(
     None
 }
 
-/// Too many pods failed, or their containers were started again too often.
+/// Returns true if pod failures or container restarts have exhausted `backoffLimit`.
 fn past_backoff_limit(spec: &JobSpec, tally: &Tally<'_>) -> bool {
     let limit = i64::from(spec.backoff_limit.unwrap_or(6));
     if tally.failed() > limit {
@@ -139,7 +139,7 @@ fn past_backoff_limit(spec: &JobSpec, tally: &Tally<'_>) -> bool {
     restarts > 0 && restarts >= limit
 }
 
-/// The first rule of the success policy that the indexes meet.
+/// Returns the index of the first `successPolicy` rule that the succeeded indexes satisfy.
 fn matching_success_rule(spec: &JobSpec, succeeded: &Indexes) -> Option<usize> {
     let completions = i64::from(spec.completions.unwrap_or(0));
     let rules = &spec.success_policy.as_ref()?.rules;

@@ -1,4 +1,4 @@
-//! How many pods of a Job run at a time, and what each is told about itself.
+//! Creates and deletes a Job's pods to maintain its parallelism, and assigns completion indexes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -33,7 +33,7 @@ pub(super) fn manage(
     let surplus = excess_pods(view, parent, spec, tally, active.saturating_sub(desired));
     if !surplus.is_empty() {
         for pod in surplus.into_iter().take(BURST_REPLICAS) {
-            // It did not fail, so it is not to be counted.
+            // Remove the finalizer first, so that an excess pod is not counted as a failure.
             let delete_reason = "the Job has too many active pods".to_owned();
             if is_tracked(&pod.metadata) {
                 plan.push(
@@ -90,7 +90,7 @@ pub(super) fn manage(
     }
 }
 
-/// As many as may run at once, but none for which no completion is left.
+/// Returns the desired number of active pods: `parallelism`, capped at the remaining completions.
 fn desired_active(spec: &JobSpec, tally: &Tally<'_>) -> usize {
     let parallelism = i64::from(spec.parallelism.unwrap_or(1));
     let desired = match spec.completions {
@@ -98,14 +98,14 @@ fn desired_active(spec: &JobSpec, tally: &Tally<'_>) -> usize {
             let failed_indexes = tally.failed_indexes.as_ref().map_or(0, |it| it.count());
             (i64::from(completions) - tally.succeeded() - failed_indexes).min(parallelism)
         }
-        // The first that ends well lets the others end, and has none follow.
+        // Without `completions`, the first success stops new pods from being created. Running pods may finish.
         None if tally.succeeded() > 0 => tally.active.len() as i64,
         None => parallelism,
     };
     usize::try_from(desired).unwrap_or(0)
 }
 
-/// Pods without a place: those of an index that another has, or that there is not, then any.
+/// Returns the pods to delete: all those with a duplicate or invalid index, then others until there are `least`.
 fn excess_pods<'v>(
     view: &View,
     parent: &Parent<'_>,
@@ -127,7 +127,7 @@ fn excess_pods<'v>(
     surplus
 }
 
-/// The first indexes for which nothing runs or has ended, and that need not wait after a failure.
+/// Returns the lowest indexes that need a pod: those that are not running, not finished and not in backoff.
 fn pending_indexes(
     view: &View,
     spec: &JobSpec,
@@ -162,7 +162,7 @@ fn pending_indexes(
     due
 }
 
-/// A pod learns its index by label, annotation, host name and variable.
+/// Exposes the completion index to a pod through a label, an annotation, its hostname and an environment variable.
 fn set_completion_index(
     pod: &mut Pod,
     job: &str,

@@ -1,4 +1,4 @@
-//! What a pod's failure means, by the Job's `podFailurePolicy`.
+//! Evaluates a failed pod against its Job's `podFailurePolicy`.
 
 use k8s_openapi::api::batch::v1::{JobSpec, PodFailurePolicyOnExitCodesRequirement};
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
@@ -11,7 +11,7 @@ pub(super) enum Action {
     FailJob,
 }
 
-/// The action of the first rule that the failure meets, and why the whole Job fails, if it does.
+/// Returns the action of the first rule that matches the failed pod, and a failure message if that action is `FailJob`.
 pub(super) fn evaluate(spec: &JobSpec, pod: &Pod) -> (Option<Action>, Option<String>) {
     let rules = spec.pod_failure_policy.iter().flat_map(|it| &it.rules);
     let key = crate::key::ObjectKey::of(&pod.metadata);
@@ -49,7 +49,7 @@ pub(super) fn evaluate(spec: &JobSpec, pod: &Pod) -> (Option<Action>, Option<Str
     (None, None)
 }
 
-/// The first container that ended with one of the codes.
+/// Returns the name and exit code of the first container that matches the `onExitCodes` requirement.
 fn match_exit_codes<'a>(
     pod: &'a Pod,
     codes: &PodFailurePolicyOnExitCodesRequirement,

@@ -1,4 +1,4 @@
-//! A Job's pods, counted: those that run, and those that have ended and are not in the status yet.
+//! Job pod accounting: counts the active pods, and the terminated pods that are not in the status yet.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,24 +11,24 @@ use super::policy::{self, Action};
 use super::{backoff, is_condition_true, is_tracked};
 use crate::pod::{is_active, is_finished, is_ready, is_terminating, phase_of};
 
-/// Most pods whose uids stand in a status at a time: 20 KB of them. The next ones come when these are counted.
+/// Maximum number of UIDs in `uncountedTerminatedPods`, about 20 KB. Further pods are added once these are counted.
 const MAX_UNCOUNTED_PODS: usize = 500;
 
 pub(super) const COMPLETION_INDEX: &str = "batch.kubernetes.io/job-completion-index";
 
 pub(super) struct Tally<'v> {
     pub active: Vec<&'v Arc<Pod>>,
-    /// Those on their way out that have not ended.
+    /// Pods that are being deleted but are not yet in a terminal phase.
     pub terminating: Vec<&'v Arc<Pod>>,
-    /// Every pod of the Job.
+    /// All pods of the Job.
     pub pods: Vec<&'v Arc<Pod>>,
-    /// They have ended, and the status that follows from this tally says so.
+    /// Terminated pods that the new status accounts for, so their finalizers can be removed.
     pub counted: Vec<&'v Arc<Pod>>,
     pub succeeded_indexes: Indexes,
     pub failed_indexes: Option<Indexes>,
-    /// Of each index that waits for another attempt, the pod that failed last.
+    /// The most recently failed pod of each index that is waiting for a retry.
     pub last_failures: BTreeMap<i64, &'v Arc<Pod>>,
-    /// Why the Job as a whole fails, by its policy.
+    /// The failure message, if the pod failure policy fails the whole Job.
     pub fatal: Option<String>,
     succeeded: i32,
     failed: i32,
@@ -41,7 +41,7 @@ pub(super) fn is_indexed(spec: &JobSpec) -> bool {
     spec.completion_mode.as_deref() == Some("Indexed")
 }
 
-/// Whether a pod that goes is waited for before another takes its place.
+/// Returns true if a terminating pod is replaced only after it has reached a terminal phase.
 pub(super) fn replaces_failed_only(spec: &JobSpec) -> bool {
     spec.pod_replacement_policy.as_deref() == Some("Failed") || spec.pod_failure_policy.is_some()
 }
@@ -117,7 +117,7 @@ impl<'v> Tally<'v> {
         tally
     }
 
-    /// Notes whose pod has lost its finalizer, or is gone, become numbers.
+    /// Moves uncounted UIDs into the counters once their pod has been deleted or has lost its finalizer.
     fn flush_uncounted(&mut self, tracked: &[&Arc<Pod>]) {
         let open: BTreeSet<String> = tracked.iter().map(|pod| uid(pod)).collect();
         for (uids, count) in [
@@ -149,7 +149,7 @@ impl<'v> Tally<'v> {
         }
         let (action, message) = policy::evaluate(spec, pod);
         self.fatal = self.fatal.take().or(message);
-        // Its replacement takes the number of its failures from it.
+        // Keep the last failed pod of an index, because its replacement inherits the failure count from it.
         let waits = index.and_then(|index| self.last_failures.get(&index));
         if !is_finishing && waits.is_some_and(|last| uid(last) == uid(pod)) {
             return;
@@ -160,7 +160,7 @@ impl<'v> Tally<'v> {
         self.counted.push(pod);
     }
 
-    /// Which indexes are given up, and which wait for another attempt.
+    /// Determines which indexes have failed permanently, and which are waiting for a retry.
     fn count_indexes(
         &mut self,
         spec: &JobSpec,
@@ -199,7 +199,7 @@ impl<'v> Tally<'v> {
         self.failed_indexes = Some(failed_indexes);
     }
 
-    /// Pods that ended well, with those that are only noted.
+    /// Returns the number of succeeded pods, including uncounted ones.
     pub fn succeeded(&self) -> i64 {
         if self.is_indexed {
             return self.succeeded_indexes.count();
@@ -211,14 +211,14 @@ impl<'v> Tally<'v> {
         i64::from(self.failed) + self.uncounted_failed.len() as i64
     }
 
-    /// Nothing runs, and nothing is left to count.
+    /// Returns true if no pod is active, terminating or waiting to be counted.
     pub fn is_settled(&self) -> bool {
         let uncounted_count = self.uncounted_succeeded.len() + self.uncounted_failed.len();
         let open = self.active.len() + self.terminating.len() + self.counted.len();
         uncounted_count + open == 0
     }
 
-    /// The status, but for its conditions and times.
+    /// Returns the Job's status with updated counts. Conditions and timestamps are copied from `old`.
     pub fn status(&self, old: &JobStatus) -> JobStatus {
         let number = |count: usize| i32::try_from(count).unwrap_or(i32::MAX);
         let succeeded = match self.is_indexed {

@@ -1,8 +1,8 @@
-//! Which address out of the pools a Service gets.
+//! Allocates a `LoadBalancer` Service's IP from the address pools.
 //!
-//! Of several that wait at once each chooses another one, so that they need not wait for each other. Should two choose the
-//! same all the same, from views of different age, the API gives it to one: an address is a key of its own there, taken
-//! with the status that names it.
+//! Services that are pending at the same time each pick a different IP, so they need not wait for each other. If two
+//! still pick the same IP from views of different age, the API server accepts only one: each IP is a separate key in
+//! the store, written together with the status that names it.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -16,17 +16,17 @@ use crate::key::ObjectKey;
 use crate::view::View;
 
 pub(super) enum Allocation {
-    /// No pool is for it: it is reached at the nodes' addresses.
+    /// No pool applies, so the Service is exposed on the node IPs.
     Nodes,
     Address {
         address: Ipv4Addr,
         pool: String,
     },
-    /// It can not have what it asks for, or none is left; and why.
+    /// The requested IP is unavailable or the pools are exhausted. Contains the error message.
     Failed(String),
 }
 
-/// Pools that may serve a Service, in the order in which they are looked into.
+/// Returns the pools that may serve a Service, in priority order.
 fn pools<'a>(view: &'a View, service: &Service) -> Vec<&'a IpAddressPool> {
     let metadata = &service.metadata;
     let namespace = metadata.namespace.as_deref().unwrap_or_default();
@@ -37,20 +37,20 @@ fn pools<'a>(view: &'a View, service: &Service) -> Vec<&'a IpAddressPool> {
         .filter(|pool| pool.metadata.deletion_timestamp.is_none())
         .filter(|pool| pool.serves(namespace, namespace_labels, metadata.labels.as_ref()))
         .collect();
-    // Those alike stay in the order of their names.
+    // The sort is stable, so pools of equal priority stay ordered by name.
     pools.sort_by_key(|pool| pool.rank());
     pools
 }
 
-/// Whether its manifest leaves the choice to the cluster.
+/// Returns true if the Service does not request a specific IP.
 fn accepts_any_address(service: &Service) -> bool {
     metallb::requested_addresses(service).is_ok_and(|requested| requested.is_empty())
 }
 
-/// Whether a Service's address comes out of a pool. One that is reached at the nodes' addresses stays so unless it asks for
-/// another: a pool that is new takes no address away from anybody.
+/// Returns true if the Service gets its IP from a pool. A Service that is already exposed on the node IPs stays there
+/// unless it requests a pool or an IP, so creating a pool never changes an existing Service's IPs.
 pub(super) fn uses_pool(view: &View, service: &Service) -> bool {
-    // Addresses out of pools are of IPv4.
+    // Pools provide only IPv4 addresses.
     let has_ipv4 = backend::ip_families(service).contains(&"IPv4");
     if view.objects.ip_address_pools.is_empty() || class(service) == NODES_CLASS || !has_ipv4 {
         return false;
@@ -144,7 +144,7 @@ fn free_addresses<'a, 'b>(
     all.filter(move |(address, _)| !taken.contains_key(&IpAddr::V4(*address)))
 }
 
-/// Addresses that others have: Services, and the nodes themselves.
+/// Returns the IPs in use by other Services and by nodes, each with a description of its owner.
 fn addresses_in_use(view: &View, key: &ObjectKey) -> BTreeMap<IpAddr, String> {
     let mut taken = BTreeMap::new();
     for (other, service) in &view.objects.services {
@@ -163,7 +163,7 @@ fn addresses_in_use(view: &View, key: &ObjectKey) -> BTreeMap<IpAddr, String> {
     taken
 }
 
-/// How many older Services wait for an address, too.
+/// Returns the number of older Services that are also waiting for an IP.
 fn waiting_before(view: &View, key: &ObjectKey, service: &Service) -> usize {
     let age = |key: &ObjectKey, service: &Service| {
         let created = service.metadata.creation_timestamp.as_ref();

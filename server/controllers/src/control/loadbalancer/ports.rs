@@ -1,5 +1,5 @@
-//! Which LoadBalancer service has a port: all that have no address of a pool share the nodes' addresses, so a port leads to
-//! one of them. That is the one that has its addresses already, else the oldest.
+//! Port conflicts between `LoadBalancer` Services. All Services without a pool IP share the node IPs, so each port can
+//! route to only one of them. The Service that already has ingress IPs wins, and otherwise the oldest.
 
 use std::collections::BTreeSet;
 
@@ -10,14 +10,14 @@ use super::{has_other_class, ingress_ips, is_load_balancer, pool};
 use crate::key::ObjectKey;
 use crate::view::View;
 
-/// What a service takes, and whether it has got it.
+/// The ports that a Service needs on the node IPs, and whether it is already exposed there.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct PortClaim {
     ports: BTreeSet<(i32, String)>,
     has_addresses: bool,
 }
 
-/// `None` for a service that takes no port of the nodes' addresses.
+/// Returns the Service's port claim, or `None` if it does not use the node IPs.
 pub(super) fn claim(view: &View, service: &Service) -> Option<PortClaim> {
     let terminating = service.metadata.deletion_timestamp.is_some();
     if terminating
@@ -38,13 +38,13 @@ pub(super) fn claim(view: &View, service: &Service) -> Option<PortClaim> {
                 (port.port, protocol.to_owned())
             })
             .collect(),
-        // An address of a pool that is gone says nothing of the nodes' ports.
+        // An IP left over from a deleted pool does not count as being exposed on the node IPs.
         has_addresses: !ingress_ips(service).is_empty()
             && metallb::allocated_ips_typed(service).is_empty(),
     })
 }
 
-/// Why the service can not have the nodes' addresses: a port, and the service that it leads to.
+/// Returns an error message if another Service takes precedence on one of this Service's ports.
 pub(super) fn find_conflict(view: &View, service: &Service) -> Option<String> {
     let own = claim(view, service)?;
     let rank = |claim: &PortClaim, service: &Service| {

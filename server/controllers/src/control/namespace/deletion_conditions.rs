@@ -1,4 +1,4 @@
-//! Why a namespace that is being deleted is still there: its conditions, in Kubernetes' words.
+//! The status conditions that explain why a terminating namespace still exists, worded as in Kubernetes.
 
 use std::collections::BTreeMap;
 
@@ -9,11 +9,11 @@ use trireme_model::kinds::Kind;
 
 use crate::control::truncate_to_seconds;
 
-/// Most namespaces are gone sooner. Those that are not tell why at most this often, however fast their
-/// content goes.
+/// Minimum interval between condition updates, however fast the content changes. Most namespaces are deleted before the
+/// first update.
 const UPDATE_INTERVAL: SignedDuration = SignedDuration::from_secs(5);
 
-/// What is left in a namespace.
+/// The resources and finalizers that remain in a namespace.
 #[derive(Default)]
 pub(super) struct RemainingContent {
     resources: BTreeMap<String, usize>,
@@ -33,8 +33,8 @@ impl RemainingContent {
         self.resources.is_empty()
     }
 
-    /// The conditions to be written now, or how long to wait until they may be; `None` while those that are there
-    /// say it all. `since` is when the namespace was deleted.
+    /// Returns the conditions to write, `Err` with the delay if the next update is not due yet, or `None` if the
+    /// existing conditions are up to date. `since` is the namespace's deletion timestamp.
     pub fn conditions(
         &self,
         old: &[NamespaceCondition],

@@ -1,5 +1,5 @@
-//! How much of the cluster is unwell: the protection against emptying healthy nodes because we
-//! ourselves were cut off. The rules and numbers are those of Kubernetes' node lifecycle controller.
+//! Zone disruption detection and eviction rate limiting. They prevent evicting pods from healthy nodes when the control
+//! plane itself is partitioned. The rules and thresholds are those of the Kubernetes node lifecycle controller.
 
 use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::Node;
@@ -7,29 +7,31 @@ use k8s_openapi::api::core::v1::Node;
 use super::{NODE_MONITOR_GRACE_PERIOD, heartbeat_age, no_execute_taint, ready_status};
 use crate::view::View;
 
-/// A node heard within this is alive for certain. Half the limit, so that nodes that fall silent
-/// together are seen to have done so before the first of them is judged.
+/// A node with a heartbeat this recent is certainly alive. This is half the grace period, so that a simultaneous loss
+/// of all heartbeats is detected before the first node times out.
 const RECENT_HEARTBEAT: SignedDuration =
     SignedDuration::from_secs(NODE_MONITOR_GRACE_PERIOD.as_secs() / 2);
-/// A zone with more unwell nodes than this, and a larger share than the next, is disrupted …
+/// A zone is partially disrupted if more than this many nodes, and at least `UNHEALTHY_PERCENT` of its nodes, are
+/// unhealthy.
 const MAX_UNHEALTHY_NODES: usize = 2;
 const UNHEALTHY_PERCENT: usize = 55;
-/// … and evicts nothing, unless it is larger than this: then the share lost is a real loss.
+/// Evictions stop in a disrupted zone of up to this many nodes. In a larger zone, they continue at a reduced rate.
 const SMALL_ZONE_NODES: usize = 50;
-/// The nodes of a zone are emptied one after the other, so that those that come back in time keep their pods.
+/// Interval between node evictions in a zone, so that nodes that recover in time keep their pods.
 const EVICTION_INTERVAL: SignedDuration = SignedDuration::from_secs(10);
-/// The same in a large zone that is disrupted.
+/// Interval between node evictions in a large zone that is partially disrupted.
 const SECONDARY_EVICTION_INTERVAL: SignedDuration = SignedDuration::from_secs(100);
-/// A node at the end of a long queue looks again after this many turns: those before it may have come back.
+/// A node far back in the eviction queue is rechecked after at most this many intervals, because nodes ahead of it may
+/// have recovered.
 const MAX_QUEUE_INTERVALS: i32 = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Disruption {
-    /// Not one node is known to be well.
+    /// True if no node is known to be healthy.
     pub full_disruption: bool,
-    /// Most of a small zone is gone.
+    /// True if most nodes of a small zone are unhealthy.
     zone_disrupted: bool,
-    /// When it may be this node's turn to be emptied; zero if it is.
+    /// Time until the rate limit may allow this node's eviction, or zero if it already does.
     pub eviction_delay: SignedDuration,
 }
 
@@ -47,14 +49,15 @@ impl Disruption {
         eviction_delay: SignedDuration::ZERO,
         zone_disrupted: false,
     };
-    /// Zones do not matter then.
+    /// No node sends heartbeats. Zones are irrelevant in this state.
     const FULL: Disruption = Disruption {
         full_disruption: true,
         ..Disruption::NONE
     };
 
     pub fn of(view: &View, node: &Node) -> Disruption {
-        // Every node asks every second then, and need not walk over all others for the answer.
+        // Fast path: during a full disruption every node is reconciled each second, and should not scan all other
+        // nodes.
         let has_heartbeat = |at| view.now().duration_since(at) < RECENT_HEARTBEAT;
         if !view.heartbeats.latest().is_some_and(has_heartbeat) {
             return Disruption::FULL;
@@ -72,7 +75,7 @@ impl Disruption {
                 healthy_in_zone += usize::from(healthy);
                 if let Some(taint) = no_execute_taint(other) {
                     let added = taint.time_added.as_ref().map(|at| at.0);
-                    // Another leader's clock may have been ahead.
+                    // Ignore future timestamps, because a previous leader's clock may have been ahead.
                     last_eviction = last_eviction.max(added.filter(|at| *at <= view.now()));
                 } else if !healthy && ready_status(other).is_some() {
                     ahead += i32::from(other.metadata.name < node.metadata.name);

@@ -1,6 +1,5 @@
-//! Which pods go first when there are too many: those that serve least, and of equals the youngest,
-//! with ages compared by their logarithm so that equals in practice are chosen evenly.
-//! The order is the one Kubernetes documents for scaling down.
+//! Ranks pods for deletion on scale-down, in the order that Kubernetes documents: the least useful pods first, then the
+//! youngest. Ages are compared on a logarithmic scale, so that pods of similar age are chosen evenly.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::BTreeMap;
@@ -41,7 +40,7 @@ fn most_restarts(pod: &Pod) -> i32 {
         .unwrap_or(0)
 }
 
-/// Age in powers of two of nanoseconds; `None` where the time is not known (it counts as newest).
+/// Returns the base-2 logarithm of an age in nanoseconds. An unknown time counts as the newest.
 fn age_magnitude(since: Option<Timestamp>, now: Timestamp) -> u32 {
     let Some(since) = since else {
         return 0;
@@ -53,14 +52,14 @@ fn age_magnitude(since: Option<Timestamp>, now: Timestamp) -> u32 {
         .unwrap_or(0)
 }
 
-/// Everything the order looks at, so that sorting compares plain values.
+/// A pod's sort key. The fields are compared in order, and lower values are deleted first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct DeletionRank {
     assigned: bool,
     phase: u8,
     ready: bool,
     deletion_cost: i32,
-    /// More pods of the same owner on the same node: this one is missed less.
+    /// Number of pods of the same owner on the same node. Pods on crowded nodes are deleted first.
     neighbours: Reverse<usize>,
     ready_magnitude: u32,
     restarts: Reverse<i32>,
@@ -68,7 +67,7 @@ struct DeletionRank {
     uid: String,
 }
 
-/// The `count` pods of `active` to delete, first choice first.
+/// Returns the `count` pods of `active` to delete, in order of preference.
 pub(in crate::control) fn pods_to_delete<'a>(
     view: &View,
     workload: &ObjectMeta,
@@ -108,8 +107,8 @@ pub(in crate::control) fn pods_to_delete<'a>(
     ranked.into_iter().map(|(_, pod)| pod).collect()
 }
 
-/// Active pods per node over all ReplicaSets of the same owner (during a rollout the old and the
-/// new one spread together).
+/// Counts the active pods per node across all ReplicaSets of the same owner, so that old and new pods are spread
+/// together during a rollout.
 fn pods_per_node<'a>(view: &'a View, workload: &ObjectMeta) -> BTreeMap<&'a str, usize> {
     let mut sets: Vec<String> = vec![workload.uid.clone().unwrap_or_default()];
     if let Some(owner) = controller_of(workload) {

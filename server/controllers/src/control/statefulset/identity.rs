@@ -1,4 +1,4 @@
-//! The name of a StatefulSet's pod, and what follows from it.
+//! The stable identity of a StatefulSet pod: its ordinal, name, hostname, labels and volumes.
 
 use k8s_openapi::api::apps::v1::StatefulSetSpec;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaimVolumeSource, Pod, Volume};
@@ -10,12 +10,12 @@ use super::storage::{claim_name, templates};
 const POD_NAME_LABEL: &str = "statefulset.kubernetes.io/pod-name";
 const INDEX_LABEL: &str = "apps.kubernetes.io/pod-index";
 
-/// The number in the name of a pod of this set.
+/// Returns the ordinal in a pod's name, or `None` if the name does not belong to this StatefulSet.
 pub(super) fn ordinal_of(set: &str, pod: &Pod) -> Option<i32> {
     let name = pod.metadata.name.as_deref()?;
     let index = name.strip_prefix(set)?.strip_prefix('-')?;
     let number: i32 = index.parse().ok()?;
-    // Neither `-+1` nor `-01`.
+    // Reject non-canonical suffixes such as `-+1` and `-01`.
     (number.to_string() == index).then_some(number)
 }
 

@@ -1,4 +1,5 @@
-//! The claims of a StatefulSet's pods: made before the pod, found again by its successor, gone when that is asked for.
+//! The PVCs of a StatefulSet's pods. They are created before the pod, reused by its replacement, and deleted according
+//! to the retention policy.
 
 use k8s_openapi::api::apps::v1::{StatefulSet, StatefulSetSpec};
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
@@ -24,7 +25,7 @@ pub(super) fn claim_name(template: &str, set: &str, index: i32) -> String {
     format!("{template}-{set}-{index}")
 }
 
-/// Whether a set makes a claim of this name for one of its pods.
+/// Returns true if the StatefulSet generates a PVC with this name for one of its pods.
 fn generates_claim(set: &StatefulSet, claim: &str) -> bool {
     let set_name = set.metadata.name.as_deref().unwrap_or_default();
     let index_after = |template: &str| {
@@ -36,8 +37,8 @@ fn generates_claim(set: &StatefulSet, claim: &str) -> bool {
     spec.is_some_and(|spec| templates(spec).any(|it| index_after(it).is_some()))
 }
 
-/// The sets that may go on when a claim is gone, or another one has its name; and those whose claim was given to another owner
-/// by a leader that is no more, and would go with it.
+/// Returns the StatefulSets to reconcile when a PVC is deleted or recreated, which may unblock a pod. Also covers a
+/// change of owners: a former leader's late write could otherwise get the PVC deleted with the wrong owner.
 pub(super) fn sets_for_claim(
     view: &View,
     before: Option<&Object>,
@@ -57,8 +58,8 @@ pub(super) fn sets_for_claim(
         .collect()
 }
 
-/// Whether claims that a new pod would find are about to go: somebody has deleted them, or they belong to the pod that had
-/// the name before and go with it. The pod would wait for them, and then for ever.
+/// Returns true if a PVC of this ordinal is terminating, or is owned by the previous pod of that name and will be
+/// garbage collected. A pod created now would wait for that PVC forever.
 pub(super) fn has_stale_claim(
     view: &View,
     parent: &Parent<'_>,
@@ -80,7 +81,7 @@ pub(super) fn has_stale_claim(
     })
 }
 
-/// The writes that make the claims that a pod needs and that are not there.
+/// Returns the intents that create a pod's missing PVCs.
 pub(super) fn create_missing_claims(
     view: &View,
     parent: &Parent<'_>,
@@ -88,7 +89,7 @@ pub(super) fn create_missing_claims(
     index: i32,
 ) -> Vec<Intent> {
     let mut writes = Vec::new();
-    // From the start: were it made for a set that is gone already, nobody else would take it away.
+    // Set the owner at creation. If the StatefulSet has already been deleted, nothing else would clean up the PVC.
     let (delete_with_set, _) = deletion_policy(spec);
     let owners = delete_with_set.then(|| vec![owner(parent.kind, parent.metadata)]);
     for template in spec.volume_claim_templates.iter().flatten() {
@@ -132,7 +133,7 @@ pub(super) fn create_missing_claims(
     writes
 }
 
-/// Whether claims go with the set, and with a pod that is one too many.
+/// Returns whether the retention policy is `Delete` for `whenDeleted` and for `whenScaled`.
 fn deletion_policy(spec: &StatefulSetSpec) -> (bool, bool) {
     let policy = spec.persistent_volume_claim_retention_policy.as_ref();
     let deletes = |when: Option<&String>| when.is_some_and(|it| it == "Delete");
@@ -152,7 +153,8 @@ fn owner(kind: &kinds::Kind, of: &ObjectMeta) -> OwnerReference {
     }
 }
 
-/// The writes that make a pod's claims belong to what they are to go with: the set, or the pod that is one too many.
+/// Returns the intents that set the owner of a pod's PVCs according to the retention policy: the StatefulSet, or the
+/// pod if it is being scaled away.
 pub(super) fn update_claim_owners(
     view: &View,
     parent: &Parent<'_>,

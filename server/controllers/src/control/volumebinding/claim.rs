@@ -1,4 +1,4 @@
-//! A claim's half of the binding.
+//! The PVC side of volume binding.
 
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ use crate::storage::{
 };
 use crate::view::View;
 
-/// On a volume that was made larger: how large its file system still is.
+/// Annotation on an expanded PV with the size that its file system still has.
 const PRE_RESIZE_CAPACITY: &str = "volume.alpha.kubernetes.io/pre-resize-capacity";
 
 pub(super) fn reconcile(view: &View, claim: &Arc<PersistentVolumeClaim>, plan: &mut Plan) {
@@ -57,7 +57,7 @@ pub(super) fn warning(
     EventRecord::warning(kind, &claim.metadata, reason, message)
 }
 
-/// Says why nothing is done.
+/// Emits an event that explains why the PVC is not progressing.
 pub(super) fn record_event(event: EventRecord, plan: &mut Plan) {
     let cause = event.message.clone();
     plan.push(Intent::new(NAME, cause, Action::Record).with_event(event));
@@ -76,11 +76,11 @@ pub(super) fn patch(claim: &PersistentVolumeClaim, mut patch: Value) -> Action {
     }
 }
 
-/// A claim that takes any volume that will do.
+/// Reconciles an unbound PVC that accepts any matching PV.
 fn bind_matching_volume(view: &View, claim: &Arc<PersistentVolumeClaim>, plan: &mut Plan) {
     let class = class_of(view, claim);
     let is_delayed = class.is_some_and(|class| waits_for_consumer(class));
-    // Where the pod goes decides which of the free volumes it gets; the scheduler reserves one.
+    // With `WaitForFirstConsumer`, the pod's node determines the PV, so bind only one that the scheduler has reserved.
     let found = candidates(view, claim)
         .into_iter()
         .find(|volume| !is_delayed || is_reserved_for_claim(volume, claim));
@@ -126,7 +126,7 @@ fn report_no_class(claim: &PersistentVolumeClaim, plan: &mut Plan) {
     record_event(normal(claim, "FailedBinding", message), plan);
 }
 
-/// A claim that names its volume.
+/// Reconciles an unbound PVC that names a specific PV.
 fn bind_named_volume(view: &View, claim: &Arc<PersistentVolumeClaim>, name: &str, plan: &mut Plan) {
     let Some(volume) = view.volume(name) else {
         let message = format!("persistentvolume {name:?} not found");
@@ -147,7 +147,7 @@ fn bind_named_volume(view: &View, claim: &Arc<PersistentVolumeClaim>, name: &str
     }
 }
 
-/// Reserves the volume, then has the claim name it.
+/// Reserves the PV for the PVC, and then marks the PVC as bound to it.
 fn bind(volume: &PersistentVolume, claim: &PersistentVolumeClaim, plan: &mut Plan) {
     let name = volume.metadata.name.as_deref().unwrap_or_default();
     if reserved_uid(volume).is_none() {
@@ -166,7 +166,7 @@ fn bind(volume: &PersistentVolume, claim: &PersistentVolumeClaim, plan: &mut Pla
     plan.push(Intent::new(NAME, cause, patch(claim, binding)).in_wave(1));
 }
 
-/// A claim that was bound before: its status follows its volume.
+/// Reconciles a bound PVC by updating its status from its PV.
 fn sync_bound_claim(view: &View, claim: &Arc<PersistentVolumeClaim>, plan: &mut Plan) {
     let name = volume_name(claim);
     if name.is_empty() {
@@ -209,7 +209,8 @@ fn status(volume: &PersistentVolume, claim: &PersistentVolumeClaim, plan: &mut P
     status.phase = Some("Bound".to_owned());
     let spec = volume.spec.as_ref();
     status.access_modes = spec.and_then(|spec| spec.access_modes.clone());
-    // What a driver has made larger is so for pods when the node has made the file system larger, and the node says it.
+    // After a CSI volume is expanded, the node reports the new capacity once it has resized the file system. Copy it
+    // here only on first binding or for local-path volumes.
     if !was_bound || annotation(&volume.metadata, PROVISIONED_BY) == Some(LOCAL_PATH) {
         status.capacity = capacity(volume).cloned();
         let before = annotation(&volume.metadata, PRE_RESIZE_CAPACITY);

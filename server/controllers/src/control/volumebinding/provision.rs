@@ -1,4 +1,5 @@
-//! Volumes that are made for a claim: directories of a node by this controller, all others by somebody else's.
+//! Dynamic provisioning. This controller provisions local-path volumes, which are directories on a node, and delegates
+//! all others to external provisioners.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +18,7 @@ use crate::intent::{Action, Intent, Plan, Subresource};
 use crate::storage::{annotation, local_path_error, requested, selected_node};
 use crate::view::View;
 
-/// Tells other provisioners that the claim is theirs; some know only the older name.
+/// Annotations that assign a PVC to an external provisioner. Some provisioners recognize only the beta name.
 const PROVISIONER_ANNOTATIONS: [&str; 2] = [
     "volume.beta.kubernetes.io/storage-provisioner",
     "volume.kubernetes.io/storage-provisioner",
@@ -29,7 +30,8 @@ fn report_failure(claim: &PersistentVolumeClaim, class: &str, cause: &str, plan:
     record_event(warning(claim, "ProvisioningFailed", message), plan);
 }
 
-/// Says so where no directory will ever do for the claim, before a pod waits for it in vain.
+/// Emits a warning if local-path provisioning can never satisfy the PVC, so that the user learns of it before a pod
+/// waits for the PVC.
 pub(super) fn warn_if_unsupported(
     claim: &PersistentVolumeClaim,
     class: Option<&Arc<StorageClass>>,
@@ -43,7 +45,7 @@ pub(super) fn warn_if_unsupported(
     }
 }
 
-/// Sees to it that a claim gets a volume of its own.
+/// Provisions a PV for the PVC, or delegates that to the class's external provisioner.
 pub(super) fn provision(
     view: &View,
     claim: &Arc<PersistentVolumeClaim>,
@@ -68,7 +70,7 @@ pub(super) fn provision(
     let node = view.node(selected);
     let directory = node.and_then(|node| annotation(&node.metadata, DIRECTORY));
     let Some((node, directory)) = node.zip(directory) else {
-        // The scheduler looks for another one.
+        // Clear the selected node so that the scheduler picks another.
         let without = json!({"metadata": {"annotations": {SELECTED_NODE: null}}});
         let cause = format!("node {selected} does not exist or has no local-path directory");
         return plan.push(Intent::new(NAME, cause, patch(claim, without)));
@@ -101,7 +103,7 @@ pub(super) fn provision(
     );
 }
 
-/// The volume with its directory's place. It is called by the claim's uid, so that it cannot be made twice.
+/// Builds the local-path PV for a PVC. Its name derives from the PVC's UID, so it cannot be created twice.
 fn local_path_volume(
     claim: &PersistentVolumeClaim,
     class: &StorageClass,
@@ -112,7 +114,7 @@ fn local_path_volume(
     let metadata = &claim.metadata;
     let text = |text: &Option<String>| text.clone().unwrap_or_default();
     let name = format!("pvc-{}", text(&metadata.uid));
-    // For people who look into the directory.
+    // Include the PVC's namespace and name so that administrators can identify the directory.
     let directory = format!(
         "{}/{name}_{}_{}",
         base.trim_end_matches('/'),
@@ -150,7 +152,7 @@ fn local_path_volume(
     })
 }
 
-/// Another program makes volumes of this class, or a person does.
+/// Delegates provisioning to an external provisioner or to an administrator.
 fn delegate_to(provisioner: &str, claim: &PersistentVolumeClaim, plan: &mut Plan) {
     let is_annotated = PROVISIONER_ANNOTATIONS
         .iter()
@@ -172,7 +174,8 @@ fn delegate_to(provisioner: &str, claim: &PersistentVolumeClaim, plan: &mut Plan
     record_event(normal(claim, "ExternalProvisioning", message), plan);
 }
 
-/// A directory has no size of its own: the volume is as large as its claim asks at once.
+/// Expands a volume. A local-path directory has no size limit, so its PV's capacity is raised immediately. Other
+/// volumes wait for an external resizer.
 pub(super) fn expand(volume: &PersistentVolume, claim: &PersistentVolumeClaim, plan: &mut Plan) {
     if annotation(&volume.metadata, PROVISIONED_BY) != Some(LOCAL_PATH) {
         let message = "waiting for an external controller to expand this PVC";

@@ -1,4 +1,4 @@
-//! A volume's half of the binding: its phase, and what becomes of it when its claim is gone.
+//! The PV side of volume binding: maintains the PV's phase, and reclaims it after its PVC is deleted.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use crate::view::View;
 
 pub(super) fn reconcile(view: &View, volume: &Arc<PersistentVolume>, plan: &mut Plan) {
     let (Some(key), Some(uid)) = (claim_of_volume(volume), reserved_uid(volume)) else {
-        // Free, or reserved for a claim that is not there yet.
+        // The PV is unreserved, or pre-bound to a PVC that does not exist yet.
         set_phase(view, volume, "Available", None, plan);
         return finalize_if_node_deleted(view, volume, plan);
     };
@@ -25,7 +25,7 @@ pub(super) fn reconcile(view: &View, volume: &Arc<PersistentVolume>, plan: &mut 
         .filter(|claim| claim.metadata.uid.as_deref() == Some(uid));
     let name = volume.metadata.name.as_deref().unwrap_or_default();
     let Some(claim) = claim else {
-        // The view may not have been told of the claim yet, and what is deleted is gone.
+        // The view may not contain the PVC yet, and reclaiming is irreversible, so make its absence a precondition.
         let gone = Absent {
             kind: kinds::PERSISTENT_VOLUME_CLAIM.clone(),
             namespace: key.namespace,
@@ -36,7 +36,7 @@ pub(super) fn reconcile(view: &View, volume: &Arc<PersistentVolume>, plan: &mut 
         return finalize_if_node_deleted(view, volume, plan);
     };
     match volume_name(claim) {
-        // The claim's half is next.
+        // The PVC side completes the binding next.
         "" => {}
         wanted if wanted == name => set_phase(view, volume, "Bound", None, plan),
         _ => unbind(view, volume, plan),
@@ -61,7 +61,7 @@ fn phase_of(volume: &PersistentVolume) -> &str {
     phase.unwrap_or_default()
 }
 
-/// Writes the phase where it is another one; with an event where it is a failure.
+/// Updates the PV's phase if it differs, with a warning event if `failure` is set.
 fn set_phase(
     view: &View,
     volume: &PersistentVolume,
@@ -90,7 +90,7 @@ fn set_phase(
     plan.push(intent);
 }
 
-/// A volume without its claim: told first, then done with as its policy says.
+/// Handles a PV without a PVC: marks it `Released` first, and then applies its reclaim policy.
 fn release(view: &View, volume: &PersistentVolume, gone: Option<Absent>, plan: &mut Plan) {
     let before = plan.intents.len();
     if !matches!(phase_of(volume), "Released" | "Failed") {
@@ -117,13 +117,14 @@ fn reclaim(view: &View, volume: &PersistentVolume, plan: &mut Plan) {
                 namespace: String::new(),
                 name: name.to_owned(),
                 uid: volume.metadata.uid.clone().unwrap_or_default(),
-                // The policy may just have been changed to keep the data.
+                // Use the resource version as a precondition, because the policy may just have been changed to
+                // `Retain`.
                 resource_version: volume.metadata.resource_version.clone(),
                 grace_seconds: None,
                 propagation: Propagation::Background,
             },
         )),
-        // Its provisioner sees to it.
+        // The external provisioner deletes the volume.
         ("Delete", Some(_)) => {}
         ("Delete", None) => {
             let message = format!(
@@ -141,13 +142,13 @@ fn reclaim(view: &View, volume: &PersistentVolume, plan: &mut Plan) {
     }
 }
 
-/// The claim has another volume: this one is free again, or goes where it was made for that claim alone.
+/// Handles a PV whose PVC is bound to another PV: unbinds it, or deletes it if it was provisioned for that PVC.
 fn unbind(view: &View, volume: &PersistentVolume, plan: &mut Plan) {
     let metadata = &volume.metadata;
     if annotation(metadata, PROVISIONED_BY).is_some() && reclaim_policy(volume) == "Delete" {
         return release(view, volume, None, plan);
     }
-    // What a user reserved stays reserved.
+    // Keep the `claimRef` of a PV that a user pre-bound, and clear only its UID.
     let patch = match annotation(metadata, BOUND_BY_CONTROLLER) {
         Some(_) => json!({
             "metadata": {"annotations": {BOUND_BY_CONTROLLER: null}},
@@ -171,7 +172,8 @@ fn write(volume: &PersistentVolume, reason: &str, mut patch: serde_json::Value, 
     plan.push(Intent::new(NAME, reason, action));
 }
 
-/// The node that would have to remove the directory is gone, and took it along.
+/// Removes the local-path finalizer if the PV's node was deleted, because no node agent remains to remove the
+/// directory.
 fn finalize_if_node_deleted(view: &View, volume: &PersistentVolume, plan: &mut Plan) {
     let metadata = &volume.metadata;
     let mut finalizers = metadata.finalizers.clone().unwrap_or_default();

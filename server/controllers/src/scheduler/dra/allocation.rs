@@ -1,4 +1,4 @@
-//! What the scheduler writes into claims.
+//! DRA allocation results: builds the ResourceClaim updates that the scheduler writes before it binds a pod.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -27,22 +27,22 @@ use crate::scheduler::SCHEDULER_NAME;
 use crate::scheduler::cluster::Cluster;
 use crate::view::View;
 
-/// A pick, with what its numbers stand for.
+/// A device pick with its indexes resolved to the request and the device.
 struct ResolvedPick<'a> {
     pick: &'a Pick,
     request: &'a Alternative,
     device: &'a DeviceEntry,
 }
 
-/// Keeps the devices that a pod gets on a node from the rest of the plan. Answers what has to be written before it can be
-/// bound, which is nothing while it waits for a driver. `None`: its claims are ready.
+/// Allocates the pod's devices on a node and reserves them for the rest of the plan. Returns the writes needed before
+/// the pod can be bound, which are empty while it waits for a driver, or `None` if its claims are ready.
 pub(in crate::scheduler) fn allocate(
     cluster: &mut Cluster<'_>,
     pod: &Pod,
     node: usize,
 ) -> Option<Vec<Intent>> {
     let mut claims = Claims::of(cluster, pod)?;
-    // The search has succeeded once, and is not to fail now for what that has cost.
+    // This search has already succeeded once. Reset the budget so that repeating it cannot fail.
     claims.budget = SearchBudget::within(Rc::default());
     let (view, state) = (cluster.view, &cluster.nodes[node]);
     let Ok((pod_requests, picks)) = claims.allocate_on(state) else {
@@ -111,7 +111,7 @@ pub(in crate::scheduler) fn allocate(
         ));
         waits = true;
     }
-    // Or all of it would be copied.
+    // Drop this reference first, or `Rc::make_mut` would clone the whole state.
     drop(claims.stock);
     for (device, result) in taken {
         Rc::make_mut(&mut cluster.devices.stock).take(
@@ -123,7 +123,8 @@ pub(in crate::scheduler) fn allocate(
     waits.then_some(intents)
 }
 
-/// The next step from what the API has to what is planned. `before` is what earlier pods of the plan have left.
+/// Returns the next write that moves the stored claim towards `planned`. `before` is the claim as earlier pods in the
+/// plan left it.
 fn next_write(
     view: &View,
     before: &ResourceClaim,
@@ -169,7 +170,8 @@ fn next_write(
     })
 }
 
-/// What a pod that fits nowhere does with devices that it has: others can use them, and it may fit with other ones.
+/// Releases the claims reserved for an unschedulable pod, so that other pods can use the devices and this pod may fit
+/// with different ones.
 pub(in crate::scheduler) fn release_claims(view: &View, pod: &Pod) -> Vec<Intent> {
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
     let claims = view
@@ -187,7 +189,8 @@ pub(in crate::scheduler) fn release_claims(view: &View, pod: &Pod) -> Vec<Intent
         .collect()
 }
 
-/// Of a plan's writes to one claim only one can succeed. The last has the reservations of those before it.
+/// Keeps only the last status write to each claim, because only one can succeed. The last write includes the
+/// reservations of the earlier ones.
 pub(in crate::scheduler) fn keep_last_writes(intents: &mut Vec<Intent>) {
     let mut seen = BTreeSet::new();
     for index in (0..intents.len()).rev() {
@@ -240,7 +243,8 @@ fn uuid(from: &str) -> String {
         .join("-")
 }
 
-/// What drivers are told: by the classes first, so that the claim has the last word.
+/// Returns the driver configuration for an allocation. DeviceClass entries come first, so that the claim's own entries
+/// take precedence.
 fn config(
     claim: &ResourceClaim,
     resolved: &[ResolvedPick<'_>],
@@ -282,7 +286,7 @@ fn config(
     all
 }
 
-/// The nodes that reach all these devices; `None`: every one.
+/// Returns a selector for the nodes that can access all these devices, or `None` if all nodes can.
 fn node_selector_for(resolved: &[ResolvedPick<'_>], node: &str) -> Option<NodeSelector> {
     let (mut fields, mut labels) = (Vec::new(), Vec::new());
     let offers = resolved.iter().map(|it| it.device);

@@ -1,4 +1,5 @@
-//! Devices that their driver has to make ready, such as by attaching them, before a pod is bound.
+//! Device binding conditions (KEP-5007): devices that their driver must prepare, for example by attaching them, before
+//! the pod is bound.
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::Pod;
@@ -8,7 +9,7 @@ use trireme_model::dra::results_of;
 use crate::dra::allocation_of;
 use crate::view::View;
 
-/// How long a driver has for it, as with kube-scheduler.
+/// How long a driver has to meet the binding conditions, as in kube-scheduler.
 const BINDING_TIMEOUT: SignedDuration = SignedDuration::from_mins(10);
 
 fn is_condition_true(
@@ -34,7 +35,7 @@ fn is_condition_true(
         .any(|it| it.type_ == condition && it.status == "True")
 }
 
-/// What the claim waits for.
+/// Returns a description of the claim's first unmet binding condition, if any.
 pub(super) fn pending_condition(claim: &ResourceClaim) -> Option<String> {
     results_of(claim).iter().find_map(|result| {
         let condition = result
@@ -56,7 +57,7 @@ fn binding_deadline(claim: &ResourceClaim) -> Option<Timestamp> {
         .ok()
 }
 
-/// Why there is no use in waiting.
+/// Returns an error message if binding has timed out or a binding failure condition is true.
 pub(super) fn failure(claim: &ResourceClaim, now: Timestamp) -> Option<String> {
     if binding_deadline(claim).is_some_and(|end| end <= now) {
         return Some(format!(
@@ -77,7 +78,7 @@ pub(super) fn failure(claim: &ResourceClaim, now: Timestamp) -> Option<String> {
     })
 }
 
-/// When a pod stops waiting for its drivers.
+/// Returns the earliest future binding deadline among the pod's claims.
 pub(in crate::scheduler) fn deadline(view: &View, pod: &Pod) -> Option<Timestamp> {
     let ends = view
         .claims_reserved_for(pod)

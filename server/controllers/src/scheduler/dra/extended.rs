@@ -1,5 +1,5 @@
-//! Extended resources (`example.com/gpu: 2`) that a class of devices stands for. On a node that has no device plugin for them
-//! the pod gets a claim, with a request for each device.
+//! Extended resources backed by DRA (KEP-5004), such as `example.com/gpu: 2`. On a node that has no device plugin for
+//! the resource, the pod gets a generated ResourceClaim with one request per device.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -18,10 +18,11 @@ use crate::view::{Resources, View};
 
 pub(super) const PURPOSE: &str = "extended-resources";
 
-/// Names of classes by those of resources.
+/// DeviceClass names, by extended resource name.
 pub(super) type Classes = BTreeMap<String, String>;
 
-/// Of several classes for one resource the newest counts.
+/// Returns the DeviceClass for each of the pod's extended resources. If several classes provide a resource, the newest
+/// wins.
 pub(super) fn classes(view: &View, pod: &Pod) -> Classes {
     let all = &view.objects.device_classes;
     if all.is_empty() {
@@ -44,7 +45,7 @@ pub(super) fn classes(view: &View, pod: &Pod) -> Classes {
         .collect()
 }
 
-/// The resources that a node has no device plugin for.
+/// Returns the extended resources for which a node has no device plugin.
 pub(super) fn without_device_plugin(classes: &Classes, state: &NodeState<'_>) -> Vec<String> {
     let lacks = |resource: &&String| {
         state
@@ -60,7 +61,8 @@ pub(super) fn status_of(pod: &Pod) -> Option<&PodExtendedResourceClaimStatus> {
     pod.status.as_ref()?.extended_resource_claim_status.as_ref()
 }
 
-/// The claim for these resources, if there are any, and which container gets what of it.
+/// Builds the ResourceClaim for these resources and the mapping of its requests to containers. Returns `None` if there
+/// are no resources.
 pub(super) fn claim(
     pod: &Pod,
     classes: &Classes,
@@ -110,7 +112,7 @@ pub(super) fn claim(
                     resource_name: resource.clone(),
                 }
             }));
-            // The devices of one that ends are there for the next.
+            // The devices of a regular init container can be reused by later containers.
             if keeps_running {
                 first_free = end;
             }

@@ -1,7 +1,6 @@
-//! All devices that can be given, each with a number, and what is left of them.
+//! DRA device inventory: all allocatable devices, indexed by number, and their remaining capacity.
 //!
-//! A pool's counters and the capacities of a device that is shared are the same thing here: accounts, from which an allocation
-//! draws.
+//! A pool's shared counters and a shareable device's capacities are both modelled as accounts that allocations consume.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,10 +14,10 @@ use trireme_model::quantity::Quantity;
 use crate::scheduler::nodeaffinity::selector_matches;
 use crate::view::{Pool, Slice, View};
 
-/// The number of an account, and an amount.
+/// An account index and the amount consumed from it.
 pub(super) type Consumption = (usize, Quantity);
 
-/// What the API let through parses.
+/// Parses a quantity. The API server has validated it, so this does not fail in practice.
 pub(super) fn amount(raw: &Raw) -> Quantity {
     Quantity::parse(&raw.0).unwrap_or(Quantity::ZERO)
 }
@@ -26,9 +25,9 @@ pub(super) fn amount(raw: &Raw) -> Quantity {
 pub(super) struct DeviceEntry {
     pub slice: Arc<Slice>,
     index: usize,
-    /// What it takes of its pool's counters while anybody has it.
+    /// The amounts that the device consumes from its pool's counters while it is allocated.
     pub counters: Vec<Consumption>,
-    /// The account of its first capacity; the others follow.
+    /// Account index of the device's first capacity. Its other capacities follow consecutively.
     first_account: usize,
 }
 
@@ -45,7 +44,7 @@ impl DeviceEntry {
         self.device().allow_multiple_allocations == Some(true)
     }
 
-    /// Each with its account.
+    /// Returns the device's capacities, each with its account index.
     pub fn capacities(&self) -> impl Iterator<Item = (usize, (&String, &DeviceCapacity))> {
         (self.first_account..).zip(self.device().capacity.iter().flatten())
     }
@@ -76,9 +75,9 @@ pub(super) enum AllocationState {
 
 #[derive(Clone, Default)]
 pub(super) struct Availability {
-    /// By device.
+    /// Allocation state of each device.
     pub taken: Vec<AllocationState>,
-    /// By account, in billionths.
+    /// Remaining amount of each account, in nano-units.
     pub remaining: Vec<i128>,
 }
 
@@ -118,9 +117,9 @@ impl Availability {
 pub(super) struct Inventory {
     pub offers: Vec<DeviceEntry>,
     by_node: BTreeMap<String, Vec<usize>>,
-    /// Those that are no single node's.
+    /// Devices that are not local to a single node.
     pub remote: Vec<usize>,
-    /// Slices of pools from which nothing is given, and why.
+    /// Slices of incomplete or invalid pools, from which nothing is allocated, each with the error.
     invalid_slices: Vec<(Arc<Slice>, String)>,
 }
 
@@ -172,7 +171,7 @@ impl Inventory {
         self.offers.extend(offers);
     }
 
-    /// The devices within a node's reach: its own first, and last those that a pod would have to wait for.
+    /// Returns the devices that a node can access: local ones first, and those with binding conditions last.
     pub fn accessible_from(&self, node: &Node) -> Vec<usize> {
         let own = node
             .metadata
@@ -195,7 +194,8 @@ impl Inventory {
         all
     }
 
-    /// Why a node may have more devices than are known.
+    /// Returns the error of an incomplete or invalid pool that the node can access, whose devices are therefore
+    /// unknown.
     pub fn pool_error_on(&self, node: &Node) -> Option<&str> {
         let found = self
             .invalid_slices
@@ -212,7 +212,7 @@ impl Inventory {
     }
 }
 
-/// The devices of one pool, for which it opens accounts; or what is wrong with it.
+/// Returns the devices of one pool and creates their accounts, or an error if the pool is incomplete or invalid.
 fn offers(slices: &[&Arc<Slice>], accounts: &mut Vec<i128>) -> Result<Vec<DeviceEntry>, String> {
     let mut counters = BTreeMap::new();
     for slice in slices {

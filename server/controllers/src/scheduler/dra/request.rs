@@ -1,4 +1,5 @@
-//! A claim's requests with their classes looked up and their selectors compiled, and whether one device suits one of them.
+//! DRA device requests: resolves a claim's requests against their DeviceClasses, compiles their CEL selectors, and
+//! matches devices against them.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -20,36 +21,36 @@ use crate::dra::toleration_expiry;
 use crate::key::ObjectKey;
 use crate::view::View;
 
-/// The expressions that one plan has met.
+/// Cache of the CEL selectors compiled during one plan, by expression.
 pub(super) type Selectors = RefCell<BTreeMap<String, Rc<Compiled>>>;
 
 pub(super) struct Compiled {
     selector: Result<Selector, SelectorError>,
-    /// By device; no more than the plan's [`SearchBudget`] has paid for.
+    /// Cached result for each device. Its size is bounded by the plan's [`SearchBudget`].
     results: RefCell<BTreeMap<usize, bool>>,
 }
 
 pub(super) struct Request {
-    /// Its claim's place among the pod's.
+    /// Index of the request's claim among the pod's claims.
     pub claim: usize,
-    /// Any one will do, the best first.
+    /// The alternatives in order of preference. Any one of them satisfies the request.
     pub alternatives: Vec<Alternative>,
 }
 
 pub(super) struct Alternative {
-    /// `request` or `request/subrequest`.
+    /// The name in allocation results: `request` or `request/subrequest`.
     pub name: String,
-    /// For people: with what the pod calls the claim.
+    /// Description for messages, including the pod's name for the claim.
     pub title: String,
     pub spec: ExactDeviceRequest,
     pub class: Arc<DeviceClass>,
-    /// Those of the claim that mean it, each with its number there.
+    /// The claim's constraints that apply to this request, each with its index in the claim.
     pub constraints: Vec<(usize, DeviceConstraint)>,
     selectors: Vec<Rc<Compiled>>,
     now: Timestamp,
 }
 
-/// Whether a list of requests, which means all where it is empty, has the wish of this name.
+/// Returns true if a list of request names includes this request or its parent. An empty list includes all requests.
 pub(super) fn applies_to(requests: Option<&[String]>, wish: &str) -> bool {
     let (requests, outer) = (requests.unwrap_or_default(), wish.split('/').next());
     requests.is_empty()
@@ -70,7 +71,8 @@ fn exact(alternative: DeviceSubRequest) -> ExactDeviceRequest {
     }
 }
 
-/// Those of the claim that is a pod's `number`th and `called` so there.
+/// Resolves the requests of a claim. `number` is its index among the pod's claims, and `pod_claim_name` is its name in
+/// the pod spec.
 pub(super) fn requests(
     view: &View,
     cache: &Selectors,
@@ -137,7 +139,7 @@ pub(super) fn requests(
 }
 
 impl Alternative {
-    /// `None`: all that it selects.
+    /// Returns the number of devices requested, or `None` for `allocationMode: All`.
     pub fn count(&self) -> Option<usize> {
         let count = usize::try_from(self.spec.count.unwrap_or(1)).unwrap_or(1);
         (self.spec.allocation_mode.as_deref() != Some("All")).then_some(count)
@@ -147,7 +149,7 @@ impl Alternative {
         self.spec.admin_access == Some(true)
     }
 
-    /// Whether it means the device, be that free or not.
+    /// Returns true if the device matches the request's selectors and capacity requirements, whether or not it is free.
     pub fn selects(
         &self,
         number: usize,
@@ -211,7 +213,8 @@ impl Alternative {
         taints.all(|taint| toleration_expiry(taint, tolerations).is_none_or(|from| from > self.now))
     }
 
-    /// What it would take of each capacity of a shared device; `None` where the device gives no such portions.
+    /// Returns the amount that the request would consume from each capacity of a shareable device, or `None` if its
+    /// request policy does not allow that.
     pub fn share(&self, offer: &DeviceEntry) -> Option<Vec<Consumption>> {
         let capacities = offer.capacities().filter(|_| offer.is_shared());
         let draws = capacities.map(|(account, (name, capacity))| {
@@ -227,13 +230,13 @@ impl Alternative {
     }
 }
 
-/// Of two names of capacities: the driver's own domain may be left out.
+/// Returns true if two capacity names are equal. The driver's own domain is optional.
 fn same_capacity_name(offer: &DeviceEntry, one: &str, other: &str) -> bool {
     let driver = offer.slice.spec.driver.as_str();
     one.split_once('/').unwrap_or((driver, one)) == other.split_once('/').unwrap_or((driver, other))
 }
 
-/// The smallest that the capacity's policy allows, and that is enough.
+/// Returns the smallest amount that the capacity's request policy allows and that covers the requested amount.
 fn round_up_to_policy(capacity: &DeviceCapacity, requested: Option<Quantity>) -> Option<Quantity> {
     let policy = capacity.request_policy.as_ref();
     let Some(requested) = requested else {

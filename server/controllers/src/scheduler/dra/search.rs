@@ -1,4 +1,5 @@
-//! Devices for all requests of a pod on one node: the first combination that holds, found by trying and going back.
+//! DRA allocator: a backtracking search for the first combination of devices on one node that satisfies all of a pod's
+//! requests.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -11,19 +12,20 @@ use super::AllocationFailure;
 use super::inventory::{AllocationState, Availability, Consumption, Inventory};
 use super::request::{Alternative, Request};
 
-/// Steps among the combinations of one node: enough for each choice of 8 among 16 devices, several times over.
+/// Maximum search steps per node: several times what it takes to try every choice of 8 out of 16 devices.
 const MAX_STEPS_PER_NODE: u64 = 500_000;
-/// Steps for one pod: enough to hold a selector against 20 devices on each of 5,000 nodes.
+/// Maximum search steps per pod: enough to evaluate a selector against 20 devices on each of 5,000 nodes.
 const MAX_STEPS_PER_POD: u64 = 2_000_000;
-/// Steps after which a plan begins no further search: controllers and pods without claims wait meanwhile.
+/// A plan starts no further search after this many steps, because searches delay the controllers and pods without
+/// claims.
 const MAX_STEPS_PER_PLAN: u64 = 10 * MAX_STEPS_PER_POD;
-/// Devices that one pod gets at once, which is how deep the search goes.
+/// Maximum number of devices allocated to one pod at once, which bounds the search depth.
 const MAX_PICKS: usize = 8 * MAX_ALLOCATION_RESULTS;
 
-/// Kubernetes' words.
+/// The kube-scheduler message for a failed allocation.
 const CANNOT_ALLOCATE: &str = "cannot allocate all claims";
 
-/// What one pod's searches may still do. A step is a look at a device, or a unit of an expression's cost.
+/// The search budget of one pod. A step is one device examined, or one unit of CEL cost.
 pub(super) struct SearchBudget {
     of_plan: Rc<Cell<u64>>,
     began_at: u64,
@@ -41,7 +43,7 @@ impl SearchBudget {
         self.of_plan.get() - self.began_at
     }
 
-    /// Fails once all is spent.
+    /// Charges `steps` to the budget. Fails if the budget is exhausted.
     pub fn spend(&self, steps: u64) -> Result<(), AllocationFailure> {
         if self.began_at > MAX_STEPS_PER_PLAN {
             return Err(AllocationFailure::general(
@@ -59,17 +61,17 @@ impl SearchBudget {
     }
 }
 
-/// A device for one wish of a request.
+/// A device chosen for one alternative of a request.
 #[derive(Clone)]
 pub(super) struct Pick {
     pub request: usize,
     pub alternative: usize,
     pub device: usize,
-    /// Of each capacity, where the device is shared.
+    /// The amount consumed from each capacity, if the device is shareable.
     pub share: Vec<Consumption>,
 }
 
-/// One way to satisfy a request: so many of these.
+/// One way to satisfy a request: `count` devices out of `among`.
 struct Choice {
     count: usize,
     among: Vec<Pick>,
@@ -82,11 +84,11 @@ struct Search<'a> {
     budget: &'a SearchBudget,
     steps: u64,
     picks: Vec<Pick>,
-    /// By the picks, from each account.
+    /// The amounts that the current picks consume from each account.
     consumed: BTreeMap<usize, i128>,
 }
 
-/// The picks are in the order of the requests.
+/// Finds devices on the node for all requests. Returns the picks in request order.
 pub(super) fn find(
     inventory: &Inventory,
     stock: &Availability,
@@ -127,7 +129,7 @@ impl<'a> Search<'a> {
         &self.requests[pick.request].alternatives[pick.alternative]
     }
 
-    /// The ways in which a request could be satisfied, were it the only one.
+    /// Returns the ways to satisfy a request, ignoring the other requests.
     fn choices(
         &self,
         request: usize,
@@ -156,7 +158,8 @@ impl<'a> Search<'a> {
                 });
                 among.extend(pick.filter(|pick| self.consumption_of(pick).is_some()));
             }
-            // Nobody knows what all are while a pool is not whole.
+            // `allocationMode: All` cannot be satisfied while a pool is incomplete, because the full set of devices is
+            // unknown.
             let count =
                 sub_request
                     .count()
@@ -189,7 +192,8 @@ impl<'a> Search<'a> {
         Ok(choices)
     }
 
-    /// Whether requests for the same devices want more than there are. The search would try them in every order.
+    /// Returns true if requests with identical candidates need more devices than exist. Without this check, the search
+    /// would try every permutation.
     fn is_oversubscribed(&self, choices: &[Vec<Choice>]) -> bool {
         let mut wanted: BTreeMap<Vec<usize>, usize> = BTreeMap::new();
         for choices in choices {
@@ -228,7 +232,7 @@ impl<'a> Search<'a> {
         Ok(false)
     }
 
-    /// Takes `count` more of these devices, in their order, such that the other requests can be satisfied, too.
+    /// Picks `count` more devices from `among`, in order, such that the remaining requests can also be satisfied.
     fn choose(
         &mut self,
         count: usize,
@@ -257,7 +261,7 @@ impl<'a> Search<'a> {
         Ok(false)
     }
 
-    /// Counts a try, which looks at all devices that were picked before.
+    /// Charges one attempt to the budget. Its cost grows with the number of earlier picks, which it has to check.
     fn step(&mut self, pick: &Pick) -> Result<(), AllocationFailure> {
         let accounts = pick.share.len() + self.inventory.offers[pick.device].counters.len();
         let steps =
@@ -285,7 +289,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// What a further pick takes from accounts; `None` where the device is not to be had.
+    /// Returns what an additional pick would consume from each account, or `None` if the device is unavailable.
     fn consumption_of(&self, pick: &Pick) -> Option<Vec<Consumption>> {
         let offer = &self.inventory.offers[pick.device];
         let mut same = self.picks.iter().filter(|it| it.device == pick.device);
@@ -311,7 +315,7 @@ impl<'a> Search<'a> {
         consumption.iter().all(is_covered).then_some(consumption)
     }
 
-    /// Whether the constraints of its claim allow a device beside those that were picked.
+    /// Returns true if the claim's constraints allow this device together with those already picked.
     fn meets_constraints(&self, pick: &Pick) -> bool {
         let claim = self.requests[pick.request].claim;
         self.alternative_of(pick)

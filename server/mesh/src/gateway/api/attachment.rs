@@ -1,4 +1,4 @@
-//! Which routes are part of which listeners, and which Services they may lead to.
+//! Gateway API route attachment: matches routes to listeners and resolves their backend Services.
 
 use trireme_model::istio::gateway_api::{GROUP, Gateway, Listener, Reference, Route};
 use trireme_model::istio::{Destination, PortSelector};
@@ -10,14 +10,14 @@ use crate::service::Origin;
 use crate::view::View;
 use crate::{ObjectKey, host};
 
-/// A route of any kind.
+/// An HTTPRoute, GRPCRoute or TLSRoute.
 #[derive(Clone, Copy)]
 pub struct AnyRoute<'a> {
     pub kind: &'static Kind,
     pub object: &'a Route,
 }
 
-/// The kinds of routes that a listener takes.
+/// Returns the route kinds that a listener accepts.
 pub fn kinds_of(listener: &Listener) -> Vec<&'static str> {
     let named = &listener.allowed_routes.kinds;
     let all = route_kinds(listener).iter().copied();
@@ -25,7 +25,7 @@ pub fn kinds_of(listener: &Listener) -> Vec<&'static str> {
         .collect()
 }
 
-/// The routes of a listener, the oldest first, each with the hosts that both have.
+/// Returns the routes attached to a listener, oldest first, each with the hostnames that it shares with the listener.
 pub fn attached<'a>(
     view: &'a View,
     gateway: &Gateway,
@@ -60,7 +60,7 @@ impl<'a> AnyRoute<'a> {
         super::reference(self.kind.kind(), &ObjectKey::of(&self.object.metadata))
     }
 
-    /// The Gateway that one of its parents is.
+    /// Returns the Gateway that a parent reference refers to, or `None` if the parent is of another kind.
     pub fn gateway(self, parent: &Reference) -> Option<ObjectKey> {
         parent
             .is(GROUP, "Gateway")
@@ -99,7 +99,7 @@ impl<'a> AnyRoute<'a> {
             .collect()
     }
 
-    /// Why no listener of a parent takes it.
+    /// Returns the reason why no listener of the parent Gateway accepts the route, if none does.
     pub fn rejection(
         self,
         view: &View,
@@ -135,7 +135,7 @@ impl<'a> AnyRoute<'a> {
         Some((reason, message.to_owned()))
     }
 
-    /// All that it sends requests to, or copies of them.
+    /// Returns the references to all of the route's backends, including mirror targets.
     pub fn backends(self) -> impl Iterator<Item = &'a Reference> {
         self.object.spec.rules.iter().flat_map(|rule| {
             let mirrors = rule

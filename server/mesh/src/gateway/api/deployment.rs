@@ -1,5 +1,6 @@
-//! The proxies of a Gateway that has its own: an account, a Deployment and a Service beside it, which go when it does.
-//! They are written again only when the Gateway asks for something else, so that people may scale and tune them.
+//! Automated deployment of a Gateway's dedicated proxies: a ServiceAccount, a Deployment and a Service in its
+//! namespace, which are garbage-collected with it. They are updated only when the Gateway changes, so that users can
+//! scale and tune them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,23 +14,24 @@ use crate::ObjectKey;
 use crate::view::{DIGEST_ANNOTATION, View};
 
 const MANAGED_KINDS: [&Kind; 3] = [kinds::SERVICE_ACCOUNT, kinds::DEPLOYMENT, kinds::SERVICE];
-/// Of a Service's name and of a label's value.
+/// Maximum length of a Service name and of a label value.
 const MAX_NAME_LEN: usize = 63;
-/// Istio's, on a Gateway.
+/// Istio's Gateway annotation that sets the type of the generated Service.
 const SERVICE_TYPE: &str = "networking.istio.io/service-type";
-/// On what is made: the labels and annotations that the Gateway gave it, so that they can be taken back.
+/// Annotation on generated objects that records the labels and annotations propagated from the Gateway, so that they
+/// can be removed later.
 const PROPAGATED_ANNOTATION: &str = "gateway.trireme.io/given";
 
 fn digest(text: &str) -> String {
     format!("{:016x}", twox_hash::XxHash64::oneshot(0, text.as_bytes()))
 }
 
-/// A name that fits everywhere, for one that does not.
+/// Derives a valid Service name and label value from a name that is too long or otherwise invalid.
 fn hashed_name(name: &str) -> String {
     format!("gw-{:.40}-{}", name.replace('.', "-"), digest(name))
 }
 
-/// `NAME-CLASS`, as in Istio.
+/// Returns the key of the generated objects. As in Istio, the name is `NAME-CLASS`.
 pub fn key(gateway: &Gateway) -> ObjectKey {
     let name = format!("{}-{}", gateway.name(), gateway.spec.gateway_class_name);
     let fits =
@@ -53,7 +55,7 @@ pub fn selector(gateway: &Gateway) -> BTreeMap<String, String> {
     .into()
 }
 
-/// Addresses that a Gateway asks for.
+/// Returns the IP addresses that a Gateway requests.
 pub fn requested_addresses(gateway: &Gateway) -> impl Iterator<Item = &String> {
     let all = gateway
         .spec
@@ -75,7 +77,8 @@ fn is_owned_by(part: &Value, gateway: &ManagedGateway<'_>) -> bool {
     part["metadata"]["ownerReferences"][0]["uid"].as_str() == gateway.object.metadata.uid.as_deref()
 }
 
-/// What is somebody else's is neither changed nor used.
+/// Returns the kind of an existing object that has the generated name but is not owned by this Gateway. Such objects
+/// are neither modified nor used.
 fn conflicting_kind(view: &View, gateway: &ManagedGateway<'_>) -> Option<&'static Kind> {
     MANAGED_KINDS.into_iter().find(|kind| {
         part(view, gateway, kind)
@@ -83,7 +86,7 @@ fn conflicting_kind(view: &View, gateway: &ManagedGateway<'_>) -> Option<&'stati
     })
 }
 
-/// Why its own proxies do not serve.
+/// Returns the reason why the Gateway's dedicated proxies are not serving, if any.
 pub fn readiness_error(view: &View, gateway: &ManagedGateway<'_>) -> Option<ConditionError> {
     let key = &gateway.service;
     if let Some(kind) = conflicting_kind(view, gateway) {
@@ -138,7 +141,7 @@ fn desired_object(gateway: &ManagedGateway<'_>, kind: &Kind, ports: &BTreeSet<u3
     part
 }
 
-/// What is there, with what the Gateway says now in the place of what it said.
+/// Returns the existing object with the values previously propagated from the Gateway replaced by the current ones.
 fn updated_object(existing: &Value, desired: &Value) -> Value {
     let propagated = existing["metadata"]["annotations"][PROPAGATED_ANNOTATION]
         .as_str()
@@ -164,7 +167,7 @@ fn updated_object(existing: &Value, desired: &Value) -> Value {
     object
 }
 
-/// What is to be made or changed for a Gateway.
+/// Returns the actions that create or update a Gateway's dedicated proxies.
 pub fn actions(view: &View, gateway: &ManagedGateway<'_>) -> Vec<Action> {
     let listeners = gateway.object.spec.listeners.iter();
     let ports: BTreeSet<u32> = listeners
@@ -196,7 +199,7 @@ pub fn actions(view: &View, gateway: &ManagedGateway<'_>) -> Vec<Action> {
     each.collect()
 }
 
-/// Deletes what was made for a Gateway that is still there, and is now served otherwise.
+/// Returns deletions for objects that were generated for a Gateway that still exists but uses other proxies.
 pub fn unused_object_deletions(view: &View) -> impl Iterator<Item = Action> {
     view.api
         .parts

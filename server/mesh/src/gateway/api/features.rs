@@ -1,4 +1,5 @@
-//! What a class says that it can do, by the names of the API's conformance suite, which tries each that it finds there.
+//! The features that a GatewayClass reports in `status.supportedFeatures`. The names are those of the Gateway API
+//! conformance suite, which tests each listed feature.
 
 use serde_json::{Value, json};
 
@@ -40,14 +41,14 @@ const COMMON_FEATURES: [&str; 34] = [
     "TLSRouteModeMixed",
     "TLSRouteModeTerminate",
 ];
-/// These need a Service and proxies of the Gateway's own.
+/// Features that require a dedicated Service and proxies.
 const DEDICATED_FEATURES: [&str; 3] = [
     "GatewayInfrastructurePropagation",
     "GatewayPort8080",
     "GatewayStaticAddresses",
 ];
 
-/// `status.supportedFeatures` of a class, which the API wants sorted.
+/// Returns `status.supportedFeatures` for a class, sorted as the API requires.
 pub fn supported_features(name: &str) -> Value {
     let mut all = COMMON_FEATURES.to_vec();
     if name != SHARED_CLASS {

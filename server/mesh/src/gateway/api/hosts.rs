@@ -1,4 +1,5 @@
-//! What becomes of each host at a listener. A host is the most specific listener's alone; there the most specific route has it.
+//! Builds the virtual hosts and SNI filter chains of Gateway API listeners. Each hostname belongs to the most specific
+//! listener, and within it the most specific route takes precedence.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,7 +27,7 @@ fn listener_of<'a>(view: &'a View, server: &Server) -> Option<(&'a Gateway, &'a 
     Some((gateway, gateway.spec.listeners.get(*index)?))
 }
 
-/// Returns the routes that are attached to a server's listener, each with the hosts that it has there.
+/// Returns the routes attached to a server's listener, each with its hostnames on that listener.
 pub fn routes_of<'a>(view: &'a View, server: &Server) -> Vec<(AnyRoute<'a>, Vec<&'a str>)> {
     let listener = listener_of(view, server);
     listener.map_or_else(Vec::new, |(gateway, listener)| {
@@ -34,7 +35,7 @@ pub fn routes_of<'a>(view: &'a View, server: &Server) -> Vec<(AnyRoute<'a>, Vec<
     })
 }
 
-/// The hostnames of all listeners on the port of one.
+/// Returns the hostnames of all listeners on the same port as `listener`, including its own.
 fn hostnames_on_port<'a>(
     gateway: &'a Gateway,
     listener: &Listener,
@@ -52,7 +53,7 @@ fn owns(gateway: &Gateway, listener: &Listener, name: &str) -> bool {
     covering.min_by(|one, other| host::by_specificity(one, other)) == Some(hostname(listener))
 }
 
-/// The hosts of all Services that a workload's routes lead to.
+/// Returns the hosts of all backend Services of a workload's routes.
 pub fn destinations(view: &View, workload: &Workload) -> Vec<String> {
     let all = servers(view, workload).into_values().flatten();
     let listeners = all.filter_map(|it| listener_of(view, &it));
@@ -65,7 +66,8 @@ pub fn destinations(view: &View, workload: &Workload) -> Vec<String> {
     found.map(|it| it.host).collect()
 }
 
-/// The routes of each host of servers that share them, in the order of their precedence, and their namespaces.
+/// For servers that share a route configuration, returns each hostname's routes in precedence order and the namespaces
+/// that they come from.
 pub fn hosts(
     view: &View,
     scope: &Scope,
@@ -93,7 +95,7 @@ pub fn hosts(
         for other in
             hostnames_on_port(gateway, listener).filter(|it| tls && *it != hostname(listener))
         {
-            // The client has taken a connection that it made for another name, and is to make a new one.
+            // The client reused a connection that it opened for another hostname. 421 makes it open a new one.
             let misdirected = pb::Route {
                 r#match: Some(match_any()),
                 ..respond_with(421)
@@ -138,7 +140,7 @@ pub fn hosts(
     hosts
 }
 
-/// A chain for each name of the TLSRoutes of a server.
+/// Returns a filter chain for each hostname of a server's TLSRoutes.
 pub fn chains(
     context: &Context<'_>,
     server: &Server,

@@ -1,4 +1,5 @@
-//! The rules of HTTPRoutes and GRPCRoutes as routes: by way of a VirtualService's, and directly where that has no words.
+//! Translates HTTPRoute and GRPCRoute rules into Envoy routes. Rules are converted to VirtualService routes first, and
+//! features that a VirtualService cannot express are then set directly.
 
 use std::collections::BTreeMap;
 
@@ -16,12 +17,12 @@ use crate::route::{Context, route_match, translate};
 use pb::redirect_action::PathRewriteSpecifier;
 use pb::route::Action;
 
-/// The greater goes first: sort of path, its length, method, headers, parameters.
+/// Match precedence, where greater wins: path match type, path length, method, header count and query parameter count.
 pub type Rank = [usize; 5];
 
 const EXPRESSION: &str = "RegularExpression";
 
-/// Takes the share of a backend that is not there.
+/// Returns a placeholder destination that receives the traffic share of an invalid backend.
 pub fn invalid_backend() -> Destination {
     Destination {
         host: "backend.invalid".to_owned(),
@@ -29,7 +30,8 @@ pub fn invalid_backend() -> Destination {
     }
 }
 
-/// What of a rule is not served. A filter is never passed over: its requests fail.
+/// Describes an unsupported filter in the rule, if there is one. Such a filter is never skipped: requests that match
+/// the rule fail.
 pub fn unsupported_filter(rule: &Rule) -> Option<String> {
     let mut of_backends = rule.backend_refs.iter().flat_map(|it| &it.filters);
     if let Some(filter) = of_backends.find(|it| !it.r#type.ends_with("HeaderModifier")) {
@@ -45,7 +47,7 @@ pub fn unsupported_filter(rule: &Rule) -> Option<String> {
     Some(format!("filters of kind {} are not supported", named.kind))
 }
 
-/// One for each match of each rule, in their order.
+/// Returns one Envoy route for each match of each rule, in order.
 pub fn routes(route: AnyRoute<'_>, context: &Context<'_>) -> Vec<(Rank, pb::Route)> {
     let mut routes = Vec::new();
     let everything = [Match::default()];
@@ -84,7 +86,7 @@ fn text(wanted: &TypedValue) -> StringMatch {
     }
 }
 
-/// Without a slash at its end; empty where there is none, or every path has it.
+/// Returns the path prefix without its trailing slash. Empty if the match has no prefix or the prefix is `/`.
 fn prefix(wanted: &Match) -> &str {
     let path = wanted.path.as_ref().filter(|it| it.r#type == "PathPrefix");
     path.map_or("", |it| it.value.trim_end_matches('/'))
@@ -195,7 +197,7 @@ fn action(route: AnyRoute<'_>, rule: &Rule, context: &Context<'_>) -> HttpRoute 
             authority: it.hostname.clone(),
             ..Default::default()
         }),
-        // What has timed out is not tried again, so the shorter one ends the request.
+        // Timed-out requests are not retried, so the backend timeout, being the shorter one, bounds the whole request.
         timeout: rule
             .timeouts
             .backend_request
@@ -209,7 +211,7 @@ fn action(route: AnyRoute<'_>, rule: &Rule, context: &Context<'_>) -> HttpRoute 
             .iter()
             .all(|it| it.destination == invalid_backend());
     if has_no_valid_backend || unsupported_filter(rule).is_some() {
-        // To gRPC that is UNAVAILABLE.
+        // gRPC maps 503 to `UNAVAILABLE`.
         let status = if route.kind == kinds::GRPC_ROUTE {
             503
         } else {
@@ -222,7 +224,7 @@ fn action(route: AnyRoute<'_>, rule: &Rule, context: &Context<'_>) -> HttpRoute 
 }
 
 fn headers(filters: &[Filter]) -> istio::Headers {
-    // To a proxy a single % begins a variable.
+    // Escape `%`, which otherwise starts a format operator in the proxy.
     let values = |all: &[TypedValue]| -> BTreeMap<String, String> {
         all.iter()
             .map(|it| (it.name.clone(), it.value.replace('%', "%%")))
@@ -275,7 +277,7 @@ fn redirect(to: &Location) -> istio::HttpRedirect {
     }
 }
 
-/// Adds what a VirtualService cannot say.
+/// Applies the Gateway API features that a VirtualService cannot express.
 fn apply_extras(one: &mut pb::Route, route: AnyRoute<'_>, rule: &Rule, wanted: &Match, port: u32) {
     let location = rule
         .filters
@@ -294,7 +296,8 @@ fn apply_extras(one: &mut pb::Route, route: AnyRoute<'_>, rule: &Rule, wanted: &
         }
         (Some(Action::Redirect(action)), Some(to)) => {
             action.path_rewrite_specifier = path.map(PathRewriteSpecifier::RegexRewrite);
-            // The request's own host has the listener's port in it, which would stay.
+            // Set the port explicitly. Otherwise the redirect would keep the listener's port from the request's `Host`
+            // header.
             if action.port_redirect == 0 && to.hostname.is_empty() && ![80, 443].contains(&port) {
                 action.port_redirect =
                     to.port

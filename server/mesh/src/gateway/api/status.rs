@@ -1,4 +1,5 @@
-//! What is to be written for the Gateway API: the statuses of our classes, their Gateways and routes, and the Gateways' proxies.
+//! Gateway API reconciliation: computes the status of managed GatewayClasses, Gateways and routes, and deploys
+//! dedicated gateway proxies.
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -17,17 +18,17 @@ use crate::view::View;
 use crate::workload::Workload;
 use crate::{ObjectKey, validate};
 
-/// The field manager of what is written.
+/// The field manager for this controller's writes.
 const MANAGER: &str = "gateway-controller";
-/// The API's limit for a Gateway's status.
+/// The Gateway API's limit on `status.addresses`.
 const MAX_ADDRESSES: usize = 16;
-/// Conditions that are there only while they are true.
+/// Condition types that are present only while they are true.
 const TRANSIENT_CONDITIONS: [&str; 2] = ["Conflicted", "PartiallyInvalid"];
 
-/// Type, whether it is so, and why.
+/// A condition's type, status, and reason with message.
 type Condition = (&'static str, bool, ConditionError);
 
-/// Nothing at a fixpoint.
+/// Returns the writes needed to reconcile Gateway API objects. Empty if everything is up to date.
 pub fn intents(mesh: &Mesh, now: Timestamp) -> Vec<Intent> {
     let view = mesh.view();
     let ours = view
@@ -87,7 +88,7 @@ fn list(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
 }
 
-/// Equal, but that an empty list is as none.
+/// Compares two JSON values, treating an empty list as equal to null.
 fn same(one: &Value, other: &Value) -> bool {
     match (one, other) {
         (Value::Object(left), Value::Object(right)) => left
@@ -102,7 +103,7 @@ fn same(one: &Value, other: &Value) -> bool {
     }
 }
 
-/// True, unless there is a fault.
+/// Returns a condition that is true unless there is an error.
 fn true_unless(name: &'static str, error: Option<ConditionError>) -> Condition {
     (
         name,
@@ -111,7 +112,7 @@ fn true_unless(name: &'static str, error: Option<ConditionError>) -> Condition {
     )
 }
 
-/// Writes the status of one object.
+/// Builds the status patch for one object.
 struct Writer<'a, S: Default> {
     object: &'a Object<S, Value>,
     now: Timestamp,
@@ -122,7 +123,7 @@ impl<S: Default> Writer<'_, S> {
         self.object.status.as_ref().unwrap_or(&Value::Null)
     }
 
-    /// Ours, and those of others that `holder` has.
+    /// Returns this controller's conditions, followed by the conditions in `holder` that other controllers wrote.
     fn conditions(&self, holder: Option<&Value>, ours: Vec<Condition>) -> Vec<Value> {
         let before = holder.map_or(&[][..], |it| list(&it["conditions"]));
         let written = ours.iter().map(|(name, is_true, (reason, message))| {
@@ -149,7 +150,7 @@ impl<S: Default> Writer<'_, S> {
         written.chain(others.cloned()).collect()
     }
 
-    /// A patch with these fields, if any says something new.
+    /// Returns a status patch with these fields, or `None` if none of them has changed.
     fn write(&self, kind: &Kind, status: Value) -> Option<Intent> {
         if status
             .as_object()?
@@ -189,7 +190,8 @@ fn class_status(object: &GatewayClass, now: Timestamp) -> Option<Intent> {
 fn gateway_status(view: &View, gateway: &ManagedGateway<'_>, now: Timestamp) -> Option<Intent> {
     let object = gateway.object;
     let writer = Writer { object, now };
-    // What its proxies really get, beside all else that they serve.
+    // The listeners that the proxies actually receive, after conflicts with everything else that they serve are
+    // resolved.
     let open = gateway.selector(view).map(|labels| {
         let all = servers(view, &Workload::router(&gateway.service.namespace, labels));
         all.into_values()
@@ -291,7 +293,8 @@ fn programming_error(
     }
 }
 
-/// `is_open`: whether its proxies get it, where it has any.
+/// Returns a listener's conditions. `is_open` is whether the Gateway's proxies receive the listener, or `None` if it
+/// has no proxies.
 fn listener_conditions(
     view: &View,
     gateway: &ManagedGateway<'_>,
@@ -338,7 +341,7 @@ fn listener_conditions(
     all
 }
 
-/// What of a route's rules is not served, or would be refused by proxies.
+/// Returns a message for each part of a route's rules that is unsupported or that proxies would reject.
 fn dropped_rules(mesh: &Mesh, route: AnyRoute<'_>) -> Vec<String> {
     mesh.rejections(
         route.kind.kind(),
@@ -360,7 +363,7 @@ fn dropped_rules(mesh: &Mesh, route: AnyRoute<'_>) -> Vec<String> {
     )
 }
 
-/// Returns a fault if every hostname of a route belongs to another namespace.
+/// Returns an error if all of a route's hostnames belong to other namespaces.
 fn not_owned(
     view: &View,
     gateway: &ManagedGateway<'_>,
@@ -393,7 +396,8 @@ fn route_status(mesh: &Mesh, route: AnyRoute<'_>, now: Timestamp) -> Option<Inte
         let existing = before.iter().find(|it| is_ours(it) && it["parentRef"] == parent);
         Some(json!({"parentRef": parent, "controllerName": CONTROLLER, "conditions": writer.conditions(existing, conditions)}))
     });
-    // Those of other controllers keep their places: two who each put their own first would never rest.
+    // Keep other controllers' entries in place. If two controllers each moved their own entries first, they would
+    // update the status forever.
     let kept = before.iter().filter_map(|it| {
         if is_ours(it) {
             ours.next()

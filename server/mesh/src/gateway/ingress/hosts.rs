@@ -1,5 +1,5 @@
-//! What becomes of a request for a host: its paths out of all Ingresses that have it, the longest first, and the default
-//! backend of one of them for what is left. A host without a rule is for the default backend of any.
+//! Builds the routes for each Ingress host: the paths from all Ingresses with that host, longest first, followed by the
+//! default backend of one of them. Hosts without a rule use the default backend of any Ingress.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,36 +22,37 @@ use pb::route_match::PathSpecifier;
 
 /// The routes of one host.
 pub struct Host {
-    /// For names further below a wildcard than an Ingress means by it: they are no host of its own. These come first.
+    /// Routes for names that are more than one label below a wildcard host, which an Ingress wildcard does not match.
+    /// They are evaluated first.
     pub deep_subdomain_routes: Vec<pb::Route>,
     pub routes: Vec<pb::Route>,
-    /// The number of routes up to the last one that closes a path.
+    /// The number of routes up to and including the last one that blocks a path with 403.
     pub blocking_len: usize,
-    /// The namespaces whose backends receive its requests.
+    /// The namespaces whose backends receive requests for this host.
     pub namespaces: BTreeSet<String>,
 }
 
-/// A path of a rule.
+/// The path matcher of an Ingress rule.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Path {
     Exact(String),
-    /// Without a slash at its end, so that nothing is every path.
+    /// A prefix without its trailing slash, so the empty string matches every path.
     Prefix(String),
     Expression(String),
 }
 
-/// Where requests for a path go.
+/// One path of an Ingress rule, with its backend.
 struct PathRule<'a> {
     ingress: &'a Ingress<'a>,
     path: Path,
-    /// As it is written.
+    /// Length of the path as written, which determines precedence.
     length: usize,
     rewrite: Option<Rewrite>,
     backend: &'a networking::IngressBackend,
 }
 
 impl<'a> PathRule<'a> {
-    /// `None` for what no request's path can be.
+    /// Parses a rule's path. Returns `None` if no request path can match it.
     fn read(
         ingress: &'a Ingress<'a>,
         rule: &'a networking::HTTPIngressPath,
@@ -77,7 +78,7 @@ impl<'a> PathRule<'a> {
     }
 }
 
-/// Returns the part of a path before the first character that some controller reads as a pattern.
+/// Returns the part of a path before the first character that some Ingress controller treats as a pattern.
 fn literal_prefix(path: &str) -> &str {
     let path = path.trim_start_matches('^');
     let end = path.find(['*', '?', '+', '(', '[', '{', '|', '\\', '$', '#']);
@@ -94,8 +95,9 @@ fn literal_prefix(path: &str) -> &str {
 }
 
 impl<'a> PathRule<'a> {
-    /// Returns the places that close a rule's path. They match at least what the Ingress's own controller would have
-    /// protected: also with repeated slashes, path parameters or in another case, and a pattern by its literal prefix.
+    /// Returns the path rules that block a rule's path. They match at least everything that the Ingress's original
+    /// controller would have protected: variants with repeated slashes, path parameters or different case, and for a
+    /// pattern, its whole literal prefix.
     fn blocking(
         ingress: &'a Ingress<'a>,
         rule: &'a networking::HTTPIngressPath,
@@ -130,7 +132,7 @@ impl<'a> PathRule<'a> {
         paths.map(path_rule).collect()
     }
 
-    /// Returns whether this place has to go before `open`, which would otherwise serve some of its paths.
+    /// Returns true if this blocking rule must precede `open`, which would otherwise serve some of its paths.
     fn must_precede(&self, open: &PathRule<'_>) -> bool {
         let length = match &open.path {
             Path::Expression(expression) => {
@@ -140,12 +142,12 @@ impl<'a> PathRule<'a> {
             }
             Path::Exact(path) | Path::Prefix(path) => path.trim_end_matches('/').len(),
         };
-        // A served Ingress with the same path as an orphaned one is its replacement.
+        // A served Ingress with the same path as an orphaned one is treated as its replacement.
         length < self.length || (length == self.length && !self.ingress.is_orphaned())
     }
 }
 
-/// All hosts of a workload's Ingresses; `*` is every other one.
+/// Returns the routes for every host of a workload's Ingresses. `*` stands for all other hosts.
 pub fn hosts(context: &Context<'_>, owners: &GatewayOwners, port: u32) -> BTreeMap<String, Host> {
     let served = for_workload(context.view, context.workload);
     let mut path_rules: BTreeMap<&str, Vec<PathRule<'_>>> = BTreeMap::new();
@@ -174,7 +176,7 @@ pub fn hosts(context: &Context<'_>, owners: &GatewayOwners, port: u32) -> BTreeM
             }
         }
     }
-    // After every rule, so that an older one's default is not before a younger one's path.
+    // Add default backends after all rules, so that an older Ingress's default does not shadow a newer Ingress's path.
     for ingress in served.iter().filter(|it| !it.is_orphaned()) {
         let Some(backend) = ingress.default_backend() else {
             continue;
@@ -194,7 +196,7 @@ pub fn hosts(context: &Context<'_>, owners: &GatewayOwners, port: u32) -> BTreeM
         }
     }
     let routed = path_rules.into_iter().map(|(host, mut path_rules)| {
-        // The older one's stays before the younger's.
+        // The sort is stable, so for equal paths the older Ingress wins.
         path_rules.sort_by_key(|it| (Reverse(it.length), matches!(it.path, Path::Prefix(_))));
         let mut seen = BTreeSet::new();
         path_rules.retain(|it| seen.insert(it.path.clone()));
@@ -226,7 +228,7 @@ pub fn hosts(context: &Context<'_>, owners: &GatewayOwners, port: u32) -> BTreeM
     let (others, namespaces) = others.unwrap_or_default();
     for (host, built) in &mut routed {
         if let Some(parent) = host.strip_prefix("*.") {
-            // The names further below belong to the wildcard's owner too.
+            // Deeper subdomains also belong to the wildcard's owner.
             let is_permitted = namespaces
                 .iter()
                 .all(|it| owners.permits(context.view, it, host, port));
@@ -274,7 +276,7 @@ fn route(context: &Context<'_>, host: &str, path_rule: &PathRule<'_>) -> pb::Rou
     route
 }
 
-/// Nothing for what is no service, and for a service or a port that is not there.
+/// Resolves a backend. Returns `None` if it is not a Service, or if the Service or port does not exist.
 fn destination<'a>(
     scope: &'a Scope,
     namespace: &str,
@@ -298,7 +300,8 @@ fn destination<'a>(
     Some((service, port?))
 }
 
-/// What names with at least two parts more than `parent` meet: the routes of hosts that nobody names.
+/// Returns the routes for names that are at least two labels below `parent`. They get the routes for unmatched hosts,
+/// and then 404.
 fn below(parent: &str, others: &[pb::Route]) -> Vec<pb::Route> {
     let parent = parent.replace('.', "\\.");
     let deeper = StringMatch::Regex(format!("(?i).+\\.[^.]+\\.{parent}(:[0-9]+)?"));

@@ -1,10 +1,10 @@
-//! What manifests of the Gateway API may leave out.
+//! Defaults of Gateway API objects.
 
 use serde_json::{Value, json};
 
 use crate::istio::gateway_api::GROUP;
 
-/// Gives the fields of `defaults` to all that lacks them at `path`, which leads through every item of a list.
+/// Sets the missing fields of every object at `path` from `defaults`. The path descends into every item of a list.
 fn fill(value: &mut Value, path: &str, defaults: &Value) {
     match value {
         Value::Array(items) => items.iter_mut().for_each(|it| fill(it, path, defaults)),

@@ -1,4 +1,4 @@
-//! Two nodes and a client on one bridge, each in a network namespace of its own, with real packets.
+//! Announcer tests with real packets: two nodes and a client on one bridge, each in its own network namespace.
 
 use super::*;
 use std::path::{Path, PathBuf};
@@ -8,7 +8,7 @@ use tokio::runtime::Runtime;
 use trireme_network::arp::Operation;
 use trireme_network::{run_in, segment, topology};
 
-/// Far more than anything here takes.
+/// A generous limit for every wait in these tests.
 const TIMEOUT: Duration = Duration::from_secs(20);
 const BALANCER: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 200);
 const CLIENT: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 50);
@@ -48,7 +48,7 @@ impl Topology {
         run_in(&self.path(name), work).unwrap()
     }
 
-    /// A socket on a machine's link, and the link.
+    /// Returns an ARP socket on a machine's link, and the link index.
     fn listen(&self, name: &str) -> (ArpSocket, u32) {
         self.run(name, || {
             let link = segment::links_to([BALANCER]).unwrap()[&BALANCER];
@@ -90,14 +90,14 @@ impl Node {
         }
     }
 
-    /// As if the machine had lost its power: it says nothing more.
+    /// Stops the node silently, as in a power failure.
     fn stop(self) {
         drop(self.assignments);
         self.thread.join().unwrap();
     }
 }
 
-/// Who answers for the address now: all that do so within a moment.
+/// Sends an ARP request for the load balancer IP and returns the MAC addresses that reply within 50 ms.
 fn arp_responders(client: &ArpSocket) -> BTreeSet<MacAddress> {
     while client.receive().unwrap().is_some() {}
     let request = Packet {
@@ -120,7 +120,7 @@ fn arp_responders(client: &ArpSocket) -> BTreeSet<MacAddress> {
     found
 }
 
-/// How long it takes until `node` answers, and nobody else.
+/// Waits until only `node` replies, and returns the elapsed time.
 fn wait_for_owner(client: &ArpSocket, node: MacAddress) -> Duration {
     let began = Instant::now();
     while arp_responders(client) != BTreeSet::from([node]) {
@@ -156,14 +156,14 @@ fn fails_over_within_a_second_and_fails_back() {
         predecessors: before,
         links: vec![link],
     };
-    // At first it is alone; then one comes that is before it.
+    // The standby starts alone. Then a node that outranks it is added.
     let alone = assignment(0, Vec::new(), link_two);
     let mut standby = Node::start(&runtime, &lab.path("two"), two, alone);
     wait_for_owner(&client, at_two);
     let behind = assignment(1, vec![(one, 10250).into()], link_two);
     let behind = Arc::new(BTreeMap::from([(BALANCER, behind)]));
     standby.assignments.send_replace(behind);
-    // A busy machine only makes it longer: the best of three counts.
+    // Use the best of three runs, because load on the machine can only slow a failover down.
     let mut took = Vec::new();
     for _ in 0..3 {
         let began = runtime.block_on(standby.events.recv());
@@ -188,7 +188,7 @@ fn yields_address_used_by_foreign_host() {
         return;
     }
     let one = Ipv4Addr::new(10, 99, 0, 2);
-    // It has the address itself.
+    // The foreign host has the load balancer IP configured.
     let lab = Topology::new(&[("one", one), ("stranger", BALANCER)]);
     let runtime = Runtime::new().unwrap();
     let (_, link) = lab.listen("one");

@@ -1,4 +1,4 @@
-//! Who answers for what, in small clusters.
+//! Tests of load balancer IP assignment in small clusters.
 
 use super::*;
 use serde_json::json;
@@ -6,7 +6,7 @@ use trireme_client::Change;
 
 const ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 200);
 
-/// Nodes n1 to n9 at 192.0.2.1 to .9, each in a rack of its own; the last one is on another network.
+/// Nodes n1 to n9 at 192.0.2.1 to 192.0.2.9, each in its own rack. n9 is on a different network.
 struct Cluster {
     services: Services,
     candidates: Candidates,
@@ -90,7 +90,7 @@ impl Cluster {
         orders.remove(&address)
     }
 
-    /// The nodes that have to do with the address, in its order.
+    /// Returns the nodes assigned to the address, in rank order.
     fn ranking(&self) -> Vec<String> {
         let mut found: Vec<(u8, String)> = Vec::new();
         for name in self.candidates.keys() {
@@ -139,7 +139,7 @@ fn addresses_spread_over_the_nodes() {
         }
     }
     assert_eq!(primaries.values().sum::<usize>(), count);
-    // Seven each on average.
+    // The average is seven addresses per node.
     assert_eq!(primaries.len(), 8, "{primaries:?}");
     assert!(primaries.values().all(|own| *own <= 16), "{primaries:?}");
 }
@@ -168,13 +168,13 @@ fn advertisements_select_nodes_and_interfaces() {
     let mut ranking = cluster.ranking();
     ranking.sort();
     assert_eq!(ranking, ["n2", "n7"]);
-    // By name an interface counts wherever the address' network is.
+    // An interface listed by name is used regardless of the address's subnet.
     cluster.advertise(json!({"interfaces": ["eth1"],
         "nodeSelectors": [{"matchLabels": {"rack": "r9"}}]}));
     assert_eq!(cluster.assignment_of("n9", ADDRESS).unwrap().links, [3]);
     cluster.advertise(json!({"interfaces": ["eth7"]}));
     assert!(cluster.ranking().is_empty());
-    // What is about another pool changes nothing.
+    // An advertisement for another pool has no effect.
     cluster.advertise(json!({"ipAddressPools": ["wan"], "interfaces": ["eth7"]}));
     assert_eq!(cluster.ranking().len(), 3);
 }

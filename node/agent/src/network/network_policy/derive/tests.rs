@@ -1,3 +1,5 @@
+//! Checks the compiled NetworkPolicy rules against a reference implementation of the documented semantics.
+
 use super::*;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -5,7 +7,7 @@ use serde_json::json;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use trireme_model::cidr::IpRange;
 
-/// A cluster as the API has it; pods of the node `n1` are the node's own.
+/// A cluster's API objects. Pods on node `n1` are local.
 #[derive(Debug, Default)]
 struct Cluster {
     namespaces: Vec<Value>,
@@ -37,7 +39,7 @@ impl Cluster {
         pods.find(|pod| items(&pod["status"]["podIPs"]).contains(&entry))
     }
 
-    /// What Kubernetes' documentation says of a connection, word by word.
+    /// Reference implementation: decides a connection exactly as the Kubernetes documentation describes.
     fn allows(&self, from: IpAddr, to: IpAddr, protocol: &str, port: u16) -> bool {
         let side = |name: &str, own: IpAddr, peer: IpAddr| {
             let (rules, peers) = match name {
@@ -323,7 +325,7 @@ fn pods_are_set_elements_except_terminated_and_host_network() {
         more.chains[0].policies[0].allowed,
         few.chains[0].policies[0].allowed
     );
-    // Where the node has none of a namespace's pods, its policies are nobody's business.
+    // Policies produce no rules on a node that has no pod of their namespace.
     cluster.pods.retain(|pod| pod["spec"]["nodeName"] == "n2");
     assert_eq!(rules(&cluster), Policies::default());
 }

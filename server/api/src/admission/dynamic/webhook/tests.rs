@@ -1,3 +1,5 @@
+//! Tests for admission webhook response handling.
+
 use super::*;
 
 fn admission_review(version: &str, response: Value) -> Value {
@@ -42,7 +44,7 @@ fn response_must_match_request() {
         error_for(admission_review("v1", typed), false),
         "validating webhook may not return response.patch"
     );
-    // Webhooks of old say less.
+    // v1beta1 responses may omit the type, `uid` and `patchType`.
     let old =
         json!({"response": {"allowed": true, "patch": STANDARD.encode("[{\"op\": \"test\"}]")}});
     assert_eq!(

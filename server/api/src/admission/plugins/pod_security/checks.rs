@@ -1,4 +1,4 @@
-//! What each of Kubernetes' Pod Security Standards forbids, with its version, and in its words.
+//! The Pod Security Standards checks, with the versions that introduced them and the upstream messages.
 
 use std::collections::BTreeSet;
 
@@ -6,10 +6,10 @@ use trireme_model::Value;
 
 use super::policy::{Level, Standard};
 
-/// The newest minor version of the standards that this release knows; `latest` means it.
+/// The newest Kubernetes minor version of the standards that this release implements. `latest` resolves to it.
 const LATEST_MINOR: u32 = 36;
 
-/// A pod or a template of pods.
+/// A pod or pod template.
 #[derive(Clone, Copy)]
 pub(super) struct Subject<'a> {
     pub metadata: &'a Value,
@@ -25,9 +25,9 @@ pub(super) struct Violation {
 struct Check {
     name: &'static str,
     level: Level,
-    /// The first minor version that has it.
+    /// The Kubernetes minor version that introduced the check.
     since: u32,
-    /// The check of the lower level that this one takes the place of.
+    /// The name of the baseline check that this check overrides.
     overrides: &'static str,
     run: fn(Subject<'_>, u32) -> Option<Violation>,
 }
@@ -56,7 +56,7 @@ const fn restricted(
     }
 }
 
-/// In the order in which Kubernetes reports them.
+/// All checks, in the order in which Kubernetes reports them.
 static CHECKS: [Check; 19] = [
     baseline("appArmorProfile", app_armor),
     baseline("capabilities", added_capabilities),
@@ -82,7 +82,7 @@ static CHECKS: [Check; 19] = [
     restricted(19, "seccompProfile", required_seccomp),
 ];
 
-/// What the standard forbids of this pod.
+/// Returns the pod's violations of the standard.
 pub(super) fn violations(standard: Standard, subject: Subject<'_>) -> Vec<Violation> {
     let minor = standard.minor.unwrap_or(LATEST_MINOR).min(LATEST_MINOR);
     let applies = |check: &&Check| check.level <= standard.level && check.since <= minor;
@@ -122,7 +122,7 @@ fn plural<'a>(one: &'a str, many: &'a str, count: usize) -> &'a str {
     }
 }
 
-/// `"a", "b"`.
+/// Formats names as `"a", "b"`.
 fn quoted(names: impl IntoIterator<Item = impl AsRef<str>>) -> String {
     let quoted: Vec<String> = names
         .into_iter()
@@ -131,13 +131,13 @@ fn quoted(names: impl IntoIterator<Item = impl AsRef<str>>) -> String {
     quoted.join(", ")
 }
 
-/// `container "a"` or `containers "a", "b"`.
+/// Formats names as `container "a"` or `containers "a", "b"`.
 fn containers(names: &[&str]) -> String {
     let noun = plural("container", "containers", names.len());
     format!("{noun} {}", quoted(names))
 }
 
-/// `pod and container "a"`: who set something; `None` where nobody did.
+/// Formats where a field is set, such as `pod and container "a"`. Returns `None` if it is set nowhere.
 fn setters(pod: bool, names: &[&str]) -> Option<String> {
     let mut all = Vec::new();
     if pod {
@@ -156,7 +156,7 @@ impl<'a> Subject<'a> {
             .flat_map(move |list| items(&self.spec[list]))
     }
 
-    /// Names of the containers that are so.
+    /// Returns the names of the containers that match the predicate.
     fn containers_where(self, mut predicate: impl FnMut(&'a Value) -> bool) -> Vec<&'a str> {
         self.containers()
             .filter(|container| predicate(container))
@@ -168,12 +168,12 @@ impl<'a> Subject<'a> {
         &self.spec["securityContext"]
     }
 
-    /// Rules about what only Linux has do not hold.
+    /// Returns true for Windows pods, which are exempt from Linux-only checks as of v1.25.
     fn is_windows(self, minor: u32) -> bool {
         minor >= 25 && self.spec["os"]["name"] == "windows"
     }
 
-    /// Root inside is nobody outside.
+    /// Returns true if the pod runs in a user namespace, where root is unprivileged on the host.
     fn has_user_namespace(self) -> bool {
         self.spec["hostUsers"] == false
     }
@@ -227,7 +227,7 @@ fn app_armor(subject: Subject<'_>, _: u32) -> Option<Violation> {
     )
 }
 
-/// Names of capabilities that are added and not among `allowed`, with who adds them.
+/// Describes the containers that add capabilities outside `allowed`, and those capabilities.
 fn added<'a>(subject: Subject<'a>, allowed: &[&str]) -> Option<String> {
     let mut found = BTreeSet::new();
     let names = subject.containers_where(|container| {
@@ -495,7 +495,7 @@ fn is_confined(profile: &Value) -> bool {
     matches!(text(&profile["type"]), "RuntimeDefault" | "Localhost")
 }
 
-/// A profile that says outright that it confines nothing.
+/// Forbids a seccomp profile that is explicitly unconfined.
 fn seccomp(subject: Subject<'_>, minor: u32) -> Option<Violation> {
     if minor < 19 {
         return seccomp_annotations(subject);
@@ -519,7 +519,7 @@ fn seccomp(subject: Subject<'_>, minor: u32) -> Option<Violation> {
     )
 }
 
-/// Before there was a field for it.
+/// Checks the seccomp annotations, which were used before v1.19 added the field.
 fn seccomp_annotations(subject: Subject<'_>) -> Option<Violation> {
     const POD: &str = "seccomp.security.alpha.kubernetes.io/pod";
     const CONTAINER: &str = "container.seccomp.security.alpha.kubernetes.io/";
@@ -674,7 +674,7 @@ mod tests {
     fn default_pod_passes_baseline_but_not_restricted() {
         let plain = json!({"containers": [{"name": "a"}, {"name": "b"}]});
         assert!(messages(Level::Baseline, None, plain.clone()).is_empty());
-        // As kube-apiserver says it.
+        // The messages match kube-apiserver's.
         assert_eq!(
             messages(Level::Restricted, None, plain),
             [
@@ -699,7 +699,7 @@ mod tests {
                 "capabilities": {"drop": ["ALL"], "add": ["NET_BIND_SERVICE"]}}}],
         });
         assert_eq!(messages(Level::Restricted, None, confined.clone()), [""; 0]);
-        // That setting was not safe yet.
+        // This sysctl is considered safe only as of v1.32.
         assert_eq!(
             messages(Level::Restricted, Some(31), confined),
             ["forbidden sysctls (net.ipv4.tcp_rmem)"]

@@ -1,11 +1,11 @@
-//! What a namespace's labels ask for.
+//! Parses the Pod Security labels of a namespace.
 
 use std::fmt;
 
 use trireme_model::Value;
 use trireme_model::status::FieldError;
 
-/// What all the labels begin with.
+/// Common prefix of the Pod Security labels.
 pub(super) const PREFIX: &str = "pod-security.kubernetes.io/";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -26,11 +26,11 @@ impl Level {
     }
 }
 
-/// One level as some version of Kubernetes has it.
+/// A Pod Security level at a specific Kubernetes version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Standard {
     pub level: Level,
-    /// Of Kubernetes 1; `None` is the latest.
+    /// The minor version of Kubernetes 1.x. `None` means `latest`.
     pub minor: Option<u32>,
 }
 
@@ -71,8 +71,8 @@ fn version(text: &str) -> Option<Option<u32>> {
 }
 
 impl Policy {
-    /// By a namespace's labels, with what is wrong about them. What cannot be read is enforced as strictly as can be, and
-    /// not warned of.
+    /// Parses a namespace's labels, and returns the policy and any validation errors. An invalid level falls back to
+    /// `restricted` for enforce, and to `privileged` for audit and warn.
     pub fn of(namespace: &Value) -> (Policy, Vec<FieldError>) {
         let labels = &namespace["metadata"]["labels"];
         let mut errors = Vec::new();
@@ -108,7 +108,7 @@ impl Policy {
         let (enforce, _, _, is_valid) = read("enforce", Level::Restricted);
         let (audit, ..) = read("audit", Level::Privileged);
         let (mut warn, has_level, has_version, _) = read("warn", Level::Privileged);
-        // Who enforces is warned, too, unless he says otherwise.
+        // The warn level defaults to the enforce level.
         if !has_level && is_valid && enforce.level > warn.level {
             warn.level = enforce.level;
             if !has_version {

@@ -1,4 +1,5 @@
-//! Which addresses Services can get: those of the servers' own ranges and of ServiceCIDRs, but none that an IPAddress sets aside.
+//! ClusterIP ranges: Services get IPs from the configured Service CIDRs and from ServiceCIDR objects, except IPs
+//! reserved by an IPAddress object.
 
 use std::net::IpAddr;
 
@@ -16,7 +17,7 @@ use crate::storage::store::Stored;
 
 pub(super) struct AvailableRange {
     pub range: IpRange,
-    /// The key of the ServiceCIDR that says so, and its revision. The servers' own ranges need none.
+    /// The key and revision of the ServiceCIDR that defines the range. `None` for the configured Service CIDRs.
     source: Option<(String, Revision)>,
 }
 
@@ -25,7 +26,7 @@ fn ranges_of(object: &Value) -> Vec<IpRange> {
     given.iter().filter_map(|it| it.parse().ok()).collect()
 }
 
-/// In the order in which they are used up.
+/// Returns the available ranges in allocation order.
 pub(super) fn available_ranges(context: &AdmissionContext) -> Result<Vec<AvailableRange>, Status> {
     let own = context.service_network.ranges();
     let mut ranges: Vec<AvailableRange> = own
@@ -48,7 +49,8 @@ pub(super) fn available_ranges(context: &AdmissionContext) -> Result<Vec<Availab
     Ok(ranges)
 }
 
-/// Those that the cluster keeps follow the Services a moment later, and hold nothing by themselves.
+/// Returns true if an IPAddress object reserves its IP. Those managed by the allocator only mirror Services, with a
+/// short delay, and reserve nothing.
 fn is_reservation(address: &Value) -> bool {
     meta::label(address, MANAGED_BY_LABEL) != Some(ALLOCATOR)
 }
@@ -65,20 +67,20 @@ pub(super) fn is_taken(context: &AdmissionContext, address: IpAddr) -> Result<bo
     Ok(object.as_ref().is_some_and(is_reservation))
 }
 
-/// A free address of the first range that has one.
+/// Returns a free IP from the first range that has one.
 pub(super) fn pick(
     context: &AdmissionContext,
     ranges: &[IpRange],
     rng: &mut impl Rng,
 ) -> Result<Option<IpAddr>, Status> {
     for range in ranges.iter().filter(|range| range.last() > 1) {
-        // Of a range of IPv6 the first four thousand million are enough.
+        // Only the first four billion addresses of an IPv6 range are used.
         let last = u32::try_from(range.last() - 1).unwrap_or(u32::MAX);
         let first = static_band_size(last, 16, 256).max(1) + 1;
         let random = (0..RANDOM_PICKS).map(|_| rng.random_range(first..=last));
         for offset in random.chain(first..=last).chain(1..first) {
             let address = range.at(offset.into());
-            // The API's own, also while its Service is away.
+            // The IP of the `kubernetes` Service stays reserved even while that Service does not exist.
             let is_api_address = context
                 .service_network
                 .ranges()
@@ -91,7 +93,7 @@ pub(super) fn pick(
     Ok(None)
 }
 
-/// A Service gets the address only if, when it is stored, nobody has set that aside or has begun to delete its range.
+/// Makes the commit conditional on the IP not being reserved, and its ServiceCIDR not being deleted, in the meantime.
 pub(super) fn add_preconditions(review: &mut Review<'_>, address: IpAddr) -> Result<(), Status> {
     let (context, key) = (review.context(), object_key(address));
     let revision = match context.store.read(&key)? {
@@ -108,9 +110,9 @@ pub(super) fn add_preconditions(review: &mut Review<'_>, address: IpAddr) -> Res
     Ok(())
 }
 
-/// Nobody sets aside what a Service has.
+/// Rejects an IPAddress that would reserve an IP held by a Service.
 pub(super) fn admit_ip_address(review: &mut Review<'_>) -> Result<(), Status> {
-    // Validation names what is no address.
+    // Validation reports malformed IPs.
     let Ok(address) = review.name().parse::<IpAddr>() else {
         return Ok(());
     };
@@ -133,7 +135,8 @@ pub(super) fn admit_ip_address(review: &mut Review<'_>) -> Result<(), Status> {
     Err(Status::forbidden(IP_ADDRESS, review.name(), &message))
 }
 
-/// The first ServiceCIDR says what the servers were started with, and no other has a family that they have not.
+/// Checks that the default ServiceCIDR matches `--service-cidr`, and that other ServiceCIDRs use only configured IP
+/// families.
 pub(super) fn admit_service_cidr(review: &Review<'_>) -> Result<(), Status> {
     let name = review.name();
     let own: Vec<IpRange> = review.context().service_network.ranges().collect();

@@ -1,4 +1,4 @@
-//! The ports that a Service gets on every node.
+//! Node port allocation for Services.
 
 use std::collections::BTreeSet;
 
@@ -33,7 +33,7 @@ pub(super) fn node_ports(
         .map(node_port)
         .filter(|port| *port > 0)
         .collect();
-    // One number may serve one port by TCP and by UDP.
+    // TCP and UDP entries with the same Service port share one node port.
     let mut chosen: Vec<(i64, i64)> = Vec::new();
     let Some(list) = service
         .get_mut("spec")
@@ -117,7 +117,8 @@ fn pick_port(
     Ok(None)
 }
 
-/// A load balancer that leads to a node's own endpoints alone asks each node at this port whether it has some.
+/// Allocates `healthCheckNodePort`, on which a load balancer with `externalTrafficPolicy: Local` checks whether a node
+/// has local endpoints.
 pub(super) fn health_check_node_port(
     context: &AdmissionContext,
     held: &BTreeSet<String>,

@@ -1,8 +1,8 @@
-//! The proxy's container and volumes, as sidecar and as gateway.
+//! Injection template: the proxy's container and volumes, for sidecars and gateways.
 //!
-//! What the program finds in them: its role in the arguments, who and where it is in the environment (Istio's names),
-//! the pod's labels and annotations under [`PODINFO_PATH`], a token of the service account for the control plane under
-//! [`TOKEN_PATH`] and the cluster's authority under [`CA_PATH`].
+//! The proxy gets its role from the arguments, its identity from environment variables (with Istio's names), the pod's
+//! labels and annotations from [`PODINFO_PATH`], a service account token for the control plane from [`TOKEN_PATH`], and
+//! the cluster CA from [`CA_PATH`].
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -13,25 +13,25 @@ use crate::auth::authenticate::TOKEN_AUDIENCE;
 
 pub(crate) const CONTAINER: &str = "istio-proxy";
 pub(crate) const IMAGE: &str = "trireme.local/proxy";
-/// The user that interception lets pass.
+/// The proxy's UID, whose traffic is exempt from interception.
 pub(crate) const USER: i64 = 1337;
 pub(crate) const STATUS_PORT: u16 = 15021;
 const METRICS_PORT: u16 = 15090;
-/// Where Istio's agent has both, as an annotation says it.
+/// The port on which Istio's agent serves both status and metrics. A string, because it is used in an annotation.
 pub(crate) const AGENT_PORT: &str = "15020";
-/// `labels` and `annotations`, as the downward API writes them.
+/// Mount path of the downward API files `labels` and `annotations`.
 pub(crate) const PODINFO_PATH: &str = "/etc/istio/pod";
-/// `istio-token`, for the audience [`TOKEN_AUDIENCE`].
+/// Mount path of `istio-token`, which has the audience [`TOKEN_AUDIENCE`].
 pub(crate) const TOKEN_PATH: &str = "/var/run/secrets/tokens";
-/// `root-cert.pem`: who the servers' certificates are signed by.
+/// Mount path of `root-cert.pem`, the CA that signs the servers' certificates.
 pub(crate) const CA_PATH: &str = "/var/run/secrets/istio";
-/// Where the proxy puts `cert-chain.pem` and `root-cert.pem` for people to look at; its image has `/etc/certs` lead there.
-/// An emptyDir would keep `kubectl drain` from taking the pod.
+/// Directory to which the proxy writes `cert-chain.pem` and `root-cert.pem` for inspection. `/etc/certs` in the image
+/// links to it. An emptyDir is avoided because it would block `kubectl drain`.
 const CERTIFICATES_PATH: &str = "/dev/shm";
-/// In a volume of this name, if the pod has one, the proxy serves the SPIFFE Workload API at `socket`.
+/// If the pod has a volume with this name, the proxy serves the SPIFFE Workload API on `socket` in it.
 pub(crate) const WORKLOAD_SOCKET: &str = "workload-socket";
 pub(crate) const WORKLOAD_SOCKET_PATH: &str = "/var/run/secrets/workload-spiffe-uds";
-/// Half a day, as Istio's; the node renews it long before.
+/// Token lifetime: 12 hours, as in Istio. The node renews the token well before it expires.
 const TOKEN_SECONDS: i64 = 43_200;
 const API_PORT: u16 = 443;
 
@@ -41,18 +41,18 @@ pub(crate) enum Role {
     Router,
 }
 
-/// What a template needs to know.
+/// The parameters of the injection template.
 pub(crate) struct Proxy<'a> {
     pub role: Role,
     pub image: &'a str,
-    /// ClusterIP of the API, where the control plane is too.
+    /// ClusterIP of the API server, which also serves the mesh control plane.
     pub api_address: IpAddr,
     pub cluster_domain: &'a str,
-    /// Name of the Deployment or what else the pod belongs to.
+    /// Name of the Deployment or other workload that owns the pod.
     pub workload: &'a str,
-    /// Path of that object: `kubernetes://apis/apps/v1/namespaces/default/deployments/web`.
+    /// API path of the workload, such as `kubernetes://apis/apps/v1/namespaces/default/deployments/web`.
     pub owner: &'a str,
-    /// Names of the application's containers, separated by commas.
+    /// Comma-separated names of the application containers.
     pub app_containers: &'a str,
     /// The application's ports, as JSON.
     pub app_ports: &'a str,
@@ -60,7 +60,7 @@ pub(crate) struct Proxy<'a> {
     pub limits: BTreeMap<&'static str, String>,
 }
 
-/// What Istio's annotations leave alone: little, since the proxy needs little.
+/// Returns the proxy's resource requests for pods that do not override them by annotation.
 pub(crate) fn default_requests() -> BTreeMap<&'static str, String> {
     BTreeMap::from([("cpu", "10m".to_owned()), ("memory", "40Mi".to_owned())])
 }
@@ -73,7 +73,7 @@ pub(crate) fn container(proxy: &Proxy<'_>) -> Value {
     let ready = json!({ "path": "/healthz/ready", "port": STATUS_PORT, "scheme": "HTTP" });
     let mut args = vec!["proxy".to_owned(), role.to_owned()];
     if proxy.api_address.is_ipv6() {
-        // Probes and Prometheus come to the pod's first address.
+        // Probes and Prometheus connect to the pod's primary IP.
         args.extend([
             format!("--status=[::]:{STATUS_PORT}"),
             format!("--metrics=[::]:{METRICS_PORT}"),
@@ -83,7 +83,7 @@ pub(crate) fn container(proxy: &Proxy<'_>) -> Value {
     let mut container = json!({
         "name": CONTAINER,
         "image": proxy.image,
-        // The node has it; nothing is pulled.
+        // The image is preloaded on the node.
         "imagePullPolicy": "IfNotPresent",
         "args": args,
         "env": environment(proxy),
@@ -94,7 +94,7 @@ pub(crate) fn container(proxy: &Proxy<'_>) -> Value {
             "timeoutSeconds": 3,
             "failureThreshold": 4,
         },
-        // Ten minutes, as Istio's: whoever waits for the control plane is not restarted meanwhile.
+        // Ten minutes, as in Istio, so that a proxy waiting for the control plane is not restarted.
         "startupProbe": {
             "httpGet": ready,
             "periodSeconds": 1,
@@ -125,7 +125,7 @@ pub(crate) fn container(proxy: &Proxy<'_>) -> Value {
     }
     container["resources"] = resources;
     if proxy.role == Role::Sidecar {
-        // A sidecar in Kubernetes' own sense: up before the application, down after it, and no Job waits for it.
+        // A native sidecar starts before the application, stops after it, and does not block Job completion.
         container["restartPolicy"] = "Always".into();
     }
     container

@@ -1,3 +1,5 @@
+//! Tests for sidecar injection.
+
 use super::*;
 
 fn labels(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {

@@ -1,4 +1,5 @@
-//! Files that a pod gives its proxy by annotation: certificates for a Gateway or a Sidecar that names them by path.
+//! The `userVolume` and `userVolumeMount` annotations, which mount extra files into the proxy, such as certificates
+//! that a Gateway or Sidecar references by path.
 
 use std::collections::BTreeMap;
 
@@ -8,16 +9,16 @@ use trireme_model::status::FieldError;
 const VOLUMES: &str = "sidecar.istio.io/userVolume";
 const MOUNTS: &str = "sidecar.istio.io/userVolumeMount";
 
-/// What both annotations say.
+/// The parsed values of both annotations.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct UserVolumes {
-    /// For the pod.
+    /// Volumes to add to the pod.
     pub volumes: Vec<Value>,
-    /// For the proxy's container.
+    /// Mounts to add to the proxy container.
     pub mounts: Vec<Value>,
 }
 
-/// Reads them. Istio takes a map from names, and lists whose items have names.
+/// Parses both annotations. Like Istio, accepts a map keyed by name or a list of named items.
 pub(super) fn read(annotations: &BTreeMap<String, String>) -> Result<UserVolumes, Vec<FieldError>> {
     let mut errors = Vec::new();
     let mut list = |annotation: &str| {

@@ -1,7 +1,7 @@
-//! What the pods of each node refer to, and the volumes that they mount.
+//! The Node authorizer's graph: the objects that each node's pods reference and the volumes that they mount.
 //!
-//! It follows this server's own replica, and takes in what has happened since the last question when it is asked the next: an
-//! answer is as new as the replica, without lists and without waiting.
+//! The graph watches the local replica and applies pending events on each query. Results are therefore as fresh as the
+//! replica, without listing or waiting.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -15,7 +15,7 @@ use trireme_state::{EventKind, RangeRequest};
 
 use crate::storage::store::{Store, prefix_range};
 
-/// What nodes read only where a pod of theirs refers to it.
+/// The kinds that a node may read only if one of its pods references the object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum ReferenceKind {
     Secret,
@@ -25,7 +25,7 @@ pub(super) enum ReferenceKind {
     ResourceClaim,
 }
 
-/// One object, in the namespace of the pods that refer to it.
+/// A reference to an object in the referencing pod's namespace.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Reference {
     kind: ReferenceKind,
@@ -41,21 +41,21 @@ pub(crate) struct Graph {
 #[derive(Default)]
 pub(super) struct Index {
     pods: BTreeMap<Bytes, Pod>,
-    /// How many pods of each node refer to something.
+    /// For each referenced object, the number of referencing pods per node.
     uses: BTreeMap<Arc<Reference>, BTreeMap<Arc<str>, usize>>,
     volumes: BTreeMap<Bytes, Volume>,
 }
 
 struct Pod {
     node: Arc<str>,
-    /// Shared with the other pods that refer to the same.
+    /// The pod's references, shared with other pods that reference the same objects.
     references: Vec<Arc<Reference>>,
 }
 
 struct Volume {
-    /// Whose it is.
+    /// The PVC to which the volume is bound.
     claim: Reference,
-    /// Namespaces and names of those that its driver is given.
+    /// The namespace and name of each Secret passed to the CSI driver.
     secrets: Vec<(String, String)>,
 }
 
@@ -67,7 +67,8 @@ impl Graph {
         }
     }
 
-    /// Asks what is known now; false where it cannot be known. Needs a tokio runtime.
+    /// Runs a query against the up-to-date graph. Returns false if the graph cannot be loaded. Requires a Tokio
+    /// runtime.
     pub(super) fn query(&self, predicate: impl FnOnce(&Index) -> bool) -> bool {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((watch, index)) = state.as_mut()
@@ -82,7 +83,8 @@ impl Graph {
         state.as_ref().is_some_and(|(_, index)| predicate(index))
     }
 
-    /// Reads all there is, and begins to watch. Volumes and pods lie so near each other that one watch has both.
+    /// Lists all pods and PersistentVolumes and starts a watch. Their key ranges are close enough for one watch to
+    /// cover both.
     fn load(&self) -> Result<(Watch, Index), String> {
         let (start, _) = prefix_range(&kinds::PERSISTENT_VOLUME.prefix(None));
         let (_, end) = prefix_range(&kinds::POD.prefix(None));
@@ -103,9 +105,9 @@ impl Graph {
 }
 
 impl Index {
-    /// All that has happened; false where some of it is not to be had any more.
+    /// Applies all pending watch events. Returns false if the watch has ended and events may be lost.
     fn apply_pending(&mut self, watch: &mut Watch) -> bool {
-        // What is there comes without waiting.
+        // Pending events are ready immediately.
         while let Some(next) = watch.next().now_or_never() {
             let Some(Ok(batch)) = next else {
                 return false;
@@ -126,7 +128,7 @@ impl Index {
             return;
         }
         self.remove(key);
-        // What is no JSON refers to nothing.
+        // An unparsable object has no references.
         let object: Value = serde_json::from_slice(value).unwrap_or_default();
         if !is_pod {
             self.volumes
@@ -184,7 +186,7 @@ impl Index {
         users.is_some_and(|users| users.contains_key(node))
     }
 
-    /// A pod on the node refers to the object.
+    /// Returns true if a pod on the node references the object.
     pub fn is_referenced(
         &self,
         node: &str,
@@ -200,14 +202,14 @@ impl Index {
         self.is_used(node, &reference)
     }
 
-    /// A pod on the node mounts the claim that has the volume.
+    /// Returns true if a pod on the node mounts the PVC bound to the volume.
     pub fn mounts(&self, node: &str, volume: &str) -> bool {
         let key = Bytes::from(kinds::PERSISTENT_VOLUME.key("", volume));
         let volume = self.volumes.get(&key);
         volume.is_some_and(|volume| self.is_used(node, &volume.claim))
     }
 
-    /// A volume that a pod on the node mounts names the secret: its driver asks the node for it.
+    /// Returns true if a volume mounted on the node references the Secret. The node passes it to the CSI driver.
     pub fn is_volume_secret(&self, node: &str, namespace: &str, name: &str) -> bool {
         self.volumes.values().any(|volume| {
             let mut secrets = volume.secrets.iter();
@@ -224,7 +226,7 @@ fn items<'a>(value: &'a Value, field: &str) -> impl Iterator<Item = &'a Value> +
     value[field].as_array().into_iter().flatten()
 }
 
-/// `None` for one that nobody has claimed.
+/// Parses a PersistentVolume. Returns `None` if it is unclaimed.
 fn volume(volume: &Value) -> Option<Volume> {
     let spec = &volume["spec"];
     let claim = &spec["claimRef"];
@@ -247,7 +249,7 @@ fn volume(volume: &Value) -> Option<Volume> {
     })
 }
 
-/// Everything that a pod refers to.
+/// Returns all objects that a pod references.
 fn references(pod: &Value) -> Vec<Reference> {
     let (namespace, spec) = (meta::namespace(pod), &pod["spec"]);
     let mut found = Vec::new();
@@ -389,7 +391,7 @@ mod tests {
         index.remove(&pods[1].0);
         assert_eq!(sees(&index, "a"), [false; 3]);
         assert_eq!(sees(&index, "b"), [true; 3]);
-        // It goes on elsewhere.
+        // The pod moves to another node.
         let (key, value) = pod("r", "c");
         index.put(&key, &value);
         assert_eq!(sees(&index, "b"), [false; 3]);

@@ -1,4 +1,4 @@
-//! What is asked of many objects at once: lists, tables, their deletion.
+//! gRPC collection verbs: list, table and delete collection.
 
 use bytes::Bytes;
 use trireme_model::status::Status;
@@ -11,9 +11,9 @@ use crate::registry::verb::list::{ListRequest, Listing, parse_match};
 use crate::request::clock;
 use crate::request::respond::Shape;
 
-/// Bytes of objects after which a page ends, where pages were asked for. Controllers list all there is when they begin: a
-/// page of large objects would hold up the leader that makes it until it leads no more. With the largest object behind
-/// it, a page still fits the 4 MiB that gRPC's clients take in one message.
+/// Size at which a page of a paginated list ends. Controllers list everything at startup, and building a page of large
+/// objects could stall the leader until it loses leadership. Even with a maximum-size object appended, a page fits in
+/// gRPC's default 4 MiB message limit.
 const MAX_PAGE_BYTES: usize = 2 << 20;
 
 async fn listing(call: &mut Call, request: v1::ListRequest) -> Result<Listing, Status> {

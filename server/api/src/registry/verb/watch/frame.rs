@@ -1,4 +1,4 @@
-//! One event as many watchers see it: parsed and written once.
+//! A cache of encoded watch events, so that each event is parsed and serialized once for all watchers.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -15,10 +15,10 @@ use crate::egress::Egress;
 use crate::storage::document::Document;
 use crate::storage::store::Stored;
 
-/// Events kept for watchers that have yet to come to them: about a second of the busiest cluster. A
-/// watcher further behind parses for itself.
+/// Maximum number of cached events, about one second's worth in the busiest cluster. A watcher that lags further
+/// encodes events itself.
 const MAX_EVENTS: usize = 2048;
-/// Bytes of the objects in them. What is made of them, parsed and written, takes some four times as much.
+/// Maximum total size of the cached objects. Their parsed and encoded forms take about four times as much.
 const MAX_BYTES: usize = 2 * 1024 * 1024;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,7 +38,7 @@ impl EventType {
     }
 }
 
-/// An event of one kind's view, with what has been made of it so far.
+/// An event in one API version, with its lazily parsed and encoded forms.
 pub(crate) struct SharedEvent {
     kind: Kind,
     event: Arc<Event>,
@@ -64,12 +64,12 @@ impl SharedEvent {
         &self.event
     }
 
-    /// The object after the event.
+    /// Returns the object after the event.
     pub fn current(&self) -> Result<Option<&Value>, Status> {
         parsed(&self.current, &self.kind, Some(Stored::new(&self.event.kv)))
     }
 
-    /// The object before the event, with the event's version.
+    /// Returns the object before the event, with the event's resourceVersion.
     pub fn previous(&self) -> Result<Option<&Value>, Status> {
         parsed(&self.previous, &self.kind, self.last())
     }
@@ -82,7 +82,7 @@ impl SharedEvent {
         })
     }
 
-    /// The object that an event of this type carries.
+    /// Returns the object to send with an event of this type.
     pub fn document(&self, event_type: EventType) -> Result<Document, Status> {
         let converted = match event_type {
             EventType::Deleted => &self.previous,
@@ -104,7 +104,7 @@ impl SharedEvent {
         Document::of(&self.kind, stored)
     }
 
-    /// `{"type":…,"object":…}` and a newline, as REST watchers of whole objects get it.
+    /// Returns the JSON line `{"type":…,"object":…}` for REST watchers of full objects.
     pub fn frame(&self, event_type: EventType) -> Result<Bytes, Status> {
         let slot = &self.frames[event_type as usize];
         if let Some(frame) = slot.get() {
@@ -114,13 +114,13 @@ impl SharedEvent {
         Ok(slot.get_or_init(|| frame).clone())
     }
 
-    /// The object in it.
+    /// Returns the encoded object without the event envelope.
     pub fn object(&self, event_type: EventType) -> Result<Bytes, Status> {
         let frame = self.frame(event_type)?;
         Ok(frame.slice(head(event_type.name()).len()..frame.len() - TAIL.len()))
     }
 
-    /// The same for those who watch metadata only.
+    /// Returns the JSON line for metadata-only watchers.
     pub fn partial_frame(&self, event_type: EventType) -> Result<Bytes, Status> {
         let slot = &self.partial_frames[event_type as usize];
         if let Some(frame) = slot.get() {
@@ -131,8 +131,8 @@ impl SharedEvent {
     }
 }
 
-/// Brings what these events have into the form that they are watched in, where that takes more than this server's own table
-/// of kinds: once for all watchers, and with one call where a webhook does it.
+/// Converts the custom resources in these events to the watched version. This happens once for all watchers, and in one
+/// batch if a webhook is involved.
 pub(crate) async fn convert(egress: &Egress, events: &[Arc<SharedEvent>]) -> Result<(), Status> {
     let Some(first) = events.first().filter(|it| conversion::is_needed(&it.kind)) else {
         return Ok(());
@@ -157,18 +157,18 @@ pub(crate) async fn convert(egress: &Egress, events: &[Arc<SharedEvent>]) -> Res
     }
     let values = conversion::values(egress, &first.kind, &stored).await?;
     for (slot, value) in slots.into_iter().zip(values) {
-        // Another watcher may have come first, with the same.
+        // Another watcher may already have stored the same value.
         slot.get_or_init(|| value);
     }
     Ok(())
 }
 
-/// Writes one line of a watch.
+/// Encodes one watch event as a JSON line.
 pub(crate) fn frame(event_type: &str, document: &Document) -> Bytes {
     line(event_type, |out| document.write_json(out))
 }
 
-/// The same with the object's metadata only.
+/// Encodes one watch event as a JSON line with only the object's metadata.
 pub(crate) fn partial_frame(event_type: &str, document: &Document) -> Bytes {
     line(event_type, |out| {
         write_partial(out, |out| document.write_metadata(out));
@@ -182,7 +182,7 @@ pub(crate) fn line(event_type: &str, object: impl FnOnce(&mut Vec<u8>)) -> Bytes
     out.into()
 }
 
-/// What stands before the object of a line.
+/// Returns the part of a JSON line that precedes the object.
 fn head(event_type: &str) -> String {
     format!("{{\"type\":\"{event_type}\",\"object\":")
 }
@@ -205,12 +205,12 @@ fn parsed<'a>(
     Ok(slot.get())
 }
 
-/// Revision and key; the kind tells the views of one storage apart.
+/// The cache key: revision, storage key, and the kind, which distinguishes API versions of the same stored object.
 type EventKey = (Revision, Bytes, Kind);
 
 #[derive(Default)]
 struct CachedEvents {
-    /// Oldest revision first.
+    /// The cached events, ordered by revision.
     events: BTreeMap<EventKey, Arc<SharedEvent>>,
     bytes: usize,
 }
@@ -243,7 +243,7 @@ impl FrameCache {
             .first_key_value()
             .map_or(0, |((revision, ..), _)| *revision);
         if cached.is_full() && event.kv.mod_revision < oldest {
-            // A watcher that catches up must not push out what the others are about to read.
+            // A lagging watcher must not evict events that other watchers are about to read.
             return fresh();
         }
         let shared = fresh();
@@ -342,7 +342,7 @@ mod tests {
             .map(|shared| size(shared.event()))
             .sum();
         assert_eq!(cache.cached.lock().unwrap().bytes, bytes);
-        // Late watchers still get their event, uncached.
+        // A lagging watcher still gets its event, without caching.
         assert!(!Arc::ptr_eq(
             &cache.share(kinds::POD, &first),
             &cache.share(kinds::POD, &first)
