@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Simulation seeds, each in two processes whose traces are compared byte for byte. That the planted bugs are found is a
-# test of the simulator's own (simulation/tests/kept.rs). Usage: scripts/simulate.sh [short|long]
+# test of the simulator's own (simulation/tests/regression_seeds.rs). Usage: scripts/simulate.sh [short|long]
 set -euo pipefail
 cd "$(dirname "$0")/.."
 export PATH="$HOME/.cargo/bin:$PATH"

@@ -58,9 +58,9 @@ part 'purity' cargo run --locked --release --quiet --package xtask -- tidy
 part 'licences' cargo run --locked --release --quiet --package xtask -- licences
 part 'build' scripts/build.sh tests
 part 'stock clients' finished peers
-part 'unit and property tests' scripts/programs.sh 3 kept --exclude e2e --exclude envoy-parity --tests --
+part 'unit and property tests' scripts/programs.sh 3 regression_seeds --exclude e2e --exclude envoy-parity --tests --
 begin simulation scripts/simulate.sh "$mode"
-part 'Envoy parity' cargo test --locked --release --workspace --test oracle --no-fail-fast -- --nocapture
+part 'Envoy parity' cargo test --locked --release --workspace --test envoy_parity --no-fail-fast -- --nocapture
 part 'simulation' finished simulation
 part 'end to end' scripts/programs.sh 3 'e2e_resource_budgets|e2e_upgrade' --test 'e2e_*' -- --test-threads=1 --nocapture
 if [ "$mode" = long ]; then

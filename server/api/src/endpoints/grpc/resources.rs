@@ -1,5 +1,6 @@
 //! The `trireme.v1.Resources` gRPC service: the Kubernetes API verbs over gRPC.
 
+mod binding;
 mod collections;
 
 use std::pin::Pin;
@@ -18,6 +19,7 @@ use trireme_proto::v1::patch_request::Type as PatchKind;
 use trireme_proto::v1::resources_server::Resources;
 use trireme_proto::v1::watch_event::Type as EventKind;
 
+use self::binding::bind;
 use super::{add_warnings, status};
 use crate::endpoints::Handler;
 use crate::filters::audit::{AuditResponse, CompletionGuard, Entry, Impersonator, Origin, Peer};
@@ -519,64 +521,6 @@ async fn delete(call: &mut Call, request: v1::DeleteRequest) -> Result<v1::Delet
         deleted: outcome.deleted,
         object: Some(call.written(outcome)),
     })
-}
-
-/// Maximum number of concurrent bindings per call. Enough to fill a Raft log batch, with no more memory than one list
-/// page.
-const MAX_CONCURRENT_BINDINGS: usize = 256;
-
-async fn bind(call: &mut Call, request: v1::BindRequest) -> Result<v1::BindReply, Status> {
-    call.resource = "pods/binding".to_owned();
-    let options = call.options(false, request.field_manager, v1::Validation::Strict.into());
-    let (call, options) = (&*call, &options);
-    let refusals = futures_util::stream::iter(request.bindings)
-        .map(|binding| bind_one(call, options, binding))
-        .buffered(MAX_CONCURRENT_BINDINGS);
-    Ok(v1::BindReply {
-        refusals: refusals.collect().await,
-    })
-}
-
-/// Applies one binding. Returns its error Status, or an empty object on success.
-async fn bind_one(call: &Call, options: &WriteOptions, binding: v1::Binding) -> v1::Object {
-    match assign(call, options, &binding).await {
-        Ok(_) => v1::Object::default(),
-        Err(status) => value_message(&status.to_value()),
-    }
-}
-
-async fn assign(
-    call: &Call,
-    options: &WriteOptions,
-    binding: &v1::Binding,
-) -> Result<Outcome, Status> {
-    let v1::Binding {
-        namespace,
-        name,
-        uid,
-        node,
-    } = binding;
-    let kinds = call.handler.registry.crds.kinds();
-    let target = Target::build(&kinds, "", "v1", "pods", namespace, name, "binding")?;
-    if name.is_empty() || namespace.is_empty() {
-        return Err(Status::bad_request("namespace and name: Required value"));
-    }
-    let mut metadata = json!({"name": name, "namespace": namespace});
-    if !uid.is_empty() {
-        metadata["uid"] = uid.as_str().into();
-    }
-    let object = json!({
-        "apiVersion": "v1", "kind": "Binding", "metadata": metadata, "target": {"kind": "Node", "name": node},
-    });
-    let mut entry = call.begin_audit("create", &target);
-    if let Some(entry) = &mut entry {
-        entry.record_request(&object);
-    }
-    let bound = subresource::binding::bind(&call.caller(), &target, object, options).await;
-    if let Some(entry) = entry {
-        entry.finish_call(&bound, |_| None);
-    }
-    bound
 }
 
 async fn watch(call: &mut Call, request: v1::WatchRequest) -> Result<Watcher, Status> {
