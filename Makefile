@@ -1,6 +1,6 @@
-# Trireme. `make` alone lists what can be made.
+# Run `make` without a target to list the targets.
 
-# One target directory outside the checkout, so that clones share what is compiled.
+# The target directory is outside the checkout so that clones share build artifacts.
 export CARGO_TARGET_DIR ?= $(HOME)/.cache/trireme/target
 export PATH := $(HOME)/.cargo/bin:$(PATH)
 DATA ?= /var/lib/trireme/up
@@ -12,15 +12,15 @@ SUDO = $(if $(filter 0,$(shell id -u)),,sudo)
 .PHONY: help setup build package up down status test test-long bench fmt
 
 help:
-	@echo 'make up         build, and run a cluster on this machine: $(SERVERS) servers, $(NODES) nodes, a sample'
-	@echo 'make down       end it, and remove every trace of it'
-	@echo 'make status     how it is'
-	@echo 'make package    a Debian package: the programs, systemd units, completions, manual pages'
-	@echo 'make test       everything that CI runs'
-	@echo 'make test-long  what takes longer: fuzzing, many simulation seeds, measurements'
-	@echo 'make bench      measurements beside etcd, Envoy, crun and the released program, of the API, a node, and the mesh at size;'
-	@echo '                those that are named alone: make bench api, or node, store, proxy, mesh, release'
-	@echo 'make setup      install what is missing (Debian, Ubuntu), saying what and why'
+	@echo 'make up         build and start a local cluster with $(SERVERS) servers, $(NODES) nodes and a sample app'
+	@echo 'make down       stop the local cluster and delete all of its data'
+	@echo 'make status     show the status of the local cluster'
+	@echo 'make package    build a Debian package with the binaries, systemd units, completions and man pages'
+	@echo 'make test       run all CI checks'
+	@echo 'make test-long  also run the slow tests: fuzzing, more simulation seeds and benchmarks'
+	@echo 'make bench      run all benchmarks, including comparisons with etcd, Envoy, crun and an earlier release'
+	@echo 'make bench NAME run the named benchmarks: api, node, store, proxy, mesh, scheduler or release'
+	@echo 'make setup      install missing dependencies (Debian, Ubuntu)'
 
 setup:
 	@scripts/setup.sh build run
@@ -37,7 +37,7 @@ up: build
 
 down:
 	@if [ -x $(TRIREME) ]; then $(SUDO) $(TRIREME) down --data $(DATA); \
-	else echo 'make down: nothing was built here, so nothing of it runs from $(CARGO_TARGET_DIR)'; fi
+	else echo 'make down: nothing to stop: no trireme binary in $(CARGO_TARGET_DIR)'; fi
 
 status:
 	@$(SUDO) $(TRIREME) status --data $(DATA)
@@ -48,15 +48,15 @@ test:
 test-long:
 	@scripts/test.sh long
 
-# The words after it choose measurements, and are nothing to be made.
+# Arguments after `bench` select benchmarks and are not real targets.
 ifeq ($(firstword $(MAKECMDGOALS)),bench)
-MEASUREMENTS := $(filter-out bench,$(MAKECMDGOALS))
+BENCHMARKS := $(filter-out bench,$(MAKECMDGOALS))
 endif
 bench: setup
-	@set -e; for one in $(or $(MEASUREMENTS),all); do scripts/bench.sh $$one; done
-ifneq ($(MEASUREMENTS),)
-.PHONY: $(MEASUREMENTS)
-$(MEASUREMENTS): bench
+	@set -e; for name in $(or $(BENCHMARKS),all); do scripts/bench.sh $$name; done
+ifneq ($(BENCHMARKS),)
+.PHONY: $(BENCHMARKS)
+$(BENCHMARKS): bench
 	@:
 endif
 

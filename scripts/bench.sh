@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Measurements beside other systems, in one run each.
+# Runs the benchmarks. Each comparison measures Trireme and the other system in the same run.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 export PATH="$HOME/.cargo/bin:$PATH"
@@ -18,23 +18,23 @@ case "${1:-all}" in
   api) shift; "$CARGO_TARGET_DIR/release/bench" api "$@" ;;
   scheduler) shift; "$CARGO_TARGET_DIR/release/bench" scheduler "$@" ;;
   node)
-    # So do containers.
+    # Containers need root.
     shift; scripts/setup.sh run test bench
     sudo=
     [ "$(id -u)" = 0 ] || sudo=sudo
     $sudo "$CARGO_TARGET_DIR/release/bench" node "$@"
     ;;
   release)
-    # The released program is no part of the repository.
+    # The released binary is not stored in the repository.
     shift; scripts/setup.sh bench
-    packed="${TRIREME_RELEASES:-../shared/releases}/12b4c14/trireme.zst"
-    if [ ! -e "$packed" ]; then
-      echo "bench: $packed is missing: nothing to compare with (TRIREME_RELEASES names the folder that holds 12b4c14/)"
+    archive="${TRIREME_RELEASES:-../shared/releases}/12b4c14/trireme.zst"
+    if [ ! -e "$archive" ]; then
+      echo "bench: $archive not found, skipping the comparison (set TRIREME_RELEASES to the directory that contains 12b4c14/)"
       exit 0
     fi
     old=$(mktemp)
     trap 'rm -f "$old"' EXIT
-    zstd -dqfo "$old" "$packed"
+    zstd -dqfo "$old" "$archive"
     chmod +x "$old"
     "$CARGO_TARGET_DIR/release/bench" release --old "$old" --new "$CARGO_TARGET_DIR/release/trireme" "$@"
     ;;

@@ -1,11 +1,12 @@
 #!/usr/bin/env bash
-# What a fresh machine compiles, and what that costs: builds into an empty directory and prints processor seconds by
-# crate, the most costly first. They hardly depend on what else the machine does; the times at the end do.
-# Usage: scripts/build-times.sh [product|tests|lints|-p CRATE...]...; each part goes on from where the last one ended.
-# TRIREME_TIMES_DIR names the directory, which is then kept, with cargo's own pictures of it (cargo-timings/).
+# Measures a clean build: builds into an empty directory and prints CPU seconds per crate, highest first. CPU time
+# is largely independent of other load on the machine; the wall-clock totals are not.
+# Usage: scripts/build-times.sh [product|tests|lints|-p CRATE...]...
+# Each step reuses the artifacts of the previous steps. Set TRIREME_TIMES_DIR to choose the target directory and
+# keep it, including cargo's timing reports (cargo-timings/).
 set -euo pipefail
 
-# As cargo's wrapper around the compiler: passes everything on, and writes down what it took.
+# When invoked as RUSTC_WRAPPER, run the compiler unchanged and log its CPU time.
 if [ -n "${TRIREME_TIMES_LOG:-}" ]; then
   name='' kind=''
   for argument in "$@"; do
@@ -21,8 +22,8 @@ if [ -n "${TRIREME_TIMES_LOG:-}" ]; then
   exec {out}>&1 {err}>&2
   status=0
   TIMEFORMAT='%U %S'
-  took=$({ time "$@" >&"$out" 2>&"$err"; } 2>&1) || status=$?
-  printf '%s %s%s\n' "$took" "$name" "$kind" >> "$TRIREME_TIMES_LOG"
+  elapsed=$({ time "$@" >&"$out" 2>&"$err"; } 2>&1) || status=$?
+  printf '%s %s%s\n' "$elapsed" "$name" "$kind" >> "$TRIREME_TIMES_LOG"
   exit "$status"
 fi
 
@@ -39,28 +40,28 @@ fi
 log="$CARGO_TARGET_DIR/times"
 wrapper="$PWD/scripts/build-times.sh"
 
-# A part: its name, then the command that builds it.
-part() {
+# Usage: step NAME COMMAND...
+step() {
   local name=$1 begin=$SECONDS; shift
   : > "$log"
   TRIREME_TIMES_LOG="$log" RUSTC_WRAPPER="$wrapper" "$@"
-  awk -v name="$name" -v took="$((SECONDS - begin))" -v cores="$(nproc)" '
+  awk -v name="$name" -v elapsed="$((SECONDS - begin))" -v cores="$(nproc)" '
     { cpu = $1 + $2; sum += cpu; $1 = ""; $2 = ""; by[$0] += cpu; units[$0]++ }
     END {
       for (crate in by) printf "%8.1f %s%s\n", by[crate], crate, (units[crate] > 1 ? " (" units[crate] " times)" : "") | "sort -rn"
       close("sort -rn")
-      printf "%s: %d crates, %d s of the processor for the compiler, %d s on %d cores\n\n", name, NR, sum, took, cores
+      printf "%s: %d crates, %d s of compiler CPU time, %d s elapsed on %d cores\n\n", name, NR, sum, elapsed, cores
     }' "$log"
 }
 
 [ $# -gt 0 ] || set -- product
 while [ $# -gt 0 ]; do
   case "$1" in
-    product) part product scripts/build.sh ;;
-    tests) part tests scripts/build.sh tests ;;
-    lints) part lints cargo clippy --release --locked --workspace --all-targets ;;
-    -p) shift; part "$1" cargo build --release --locked -p "$1" ;;
-    *) echo "build-times: unknown part $1; the parts are: product tests lints -p CRATE" >&2; exit 1 ;;
+    product) step product scripts/build.sh ;;
+    tests) step tests scripts/build.sh tests ;;
+    lints) step lints cargo clippy --release --locked --workspace --all-targets ;;
+    -p) shift; step "$1" cargo build --release --locked -p "$1" ;;
+    *) echo "build-times: unknown step $1; expected one of: product tests lints -p CRATE" >&2; exit 1 ;;
   esac
   shift
 done

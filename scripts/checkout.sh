@@ -1,36 +1,40 @@
 #!/usr/bin/env bash
-# One target directory serves all checkouts, and cargo judges what it compiled by the age of the sources alone: what
-# another checkout built would be taken for this one's, or all of it would be compiled again because a fresh clone's
-# files are new. So where another checkout built last, files that are what they were there get the age that they had
-# there, and all others that of now.
-# That wants to be sure of what was compiled from: where cargo was called by hand since the scripts' last build, the
-# workspace's own crates are compiled again; dependencies stay.
-# Usage: scripts/checkout.sh [built]; `built` says that a build of the scripts has ended.
+# Makes it safe for several checkouts to share one target directory.
+#
+# Cargo detects changes by mtime only. It could therefore reuse another checkout's artifacts by mistake, or rebuild
+# everything because the files of a fresh clone are new. If another checkout built last, this script gives identical
+# files the mtime that they had there, and sets all other mtimes to the current time.
+#
+# This requires knowing which sources were compiled. If cargo was run manually since the last scripted build, the
+# workspace crates are rebuilt. Dependencies are kept.
+#
+# Usage: scripts/checkout.sh [built]
+# `built` records that a scripted build has finished.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 target="${CARGO_TARGET_DIR:-$HOME/.cache/trireme/target}"
-place="$target/checkout"
+owner_file="$target/checkout"
 sources="$target/sources"
 built="$target/built"
-# Another checkout may have come into the place of this one.
+# Include the inode and birth time, because another checkout may have replaced this one at the same path.
 here="$PWD $(stat -c '%i %W' .)"
 mkdir -p "$target"
 
-# What each file holds and each directory lists, its age, and its path.
+# Prints the hash, mtime and path of every file and directory listing.
 list() {
   find . \( -path ./.git -o -path ./target \) -prune -o -type f -print0 | sort -z > "$target/files"
   paste -d ' ' <(xargs -0 sha256sum -- < "$target/files" | cut -c 1-64) <(xargs -0 stat -c '%.9Y %n' -- < "$target/files")
   rm "$target/files"
   find . \( -path ./.git -o -path ./target \) -prune -o -type d -print | sort | while read -r directory; do
-    # An empty directory has no line for grep to find.
+    # grep fails on an empty directory, because no line matches.
     names=$(ls -A "$directory" | { grep -vx 'target' || true; } | sha256sum | cut -c 1-64)
     echo "$names $(stat -c '%.9Y %n' "$directory")"
   done
 }
 
 if [ "${1:-}" = built ]; then
-  # Not where sources were changed meanwhile: nobody knows which of them the compiler read.
-  if [ "$(cat "$place" 2>/dev/null)" = "$here" ]; then
+  # Record the build only if the sources are unchanged. Otherwise it is unknown which version the compiler read.
+  if [ "$(cat "$owner_file" 2>/dev/null)" = "$here" ]; then
     list > "$sources.now"
     if cmp -s "$sources.now" "$sources"; then touch "$built"; fi
     rm "$sources.now"
@@ -38,26 +42,26 @@ if [ "${1:-}" = built ]; then
   exit 0
 fi
 
-last=$(cat "$place" 2>/dev/null || true)
+last=$(cat "$owner_file" 2>/dev/null || true)
 if [ -n "$last" ] && [ "$last" != "$here" ]; then
-  own=$(find . -name Cargo.toml -not -path './target/*' -not -path ./Cargo.toml -exec sed -n 's/^name = "\(.*\)"$/\1/p;/^\[dep/q' {} \; | sort -u)
-  by_hand=yes
+  workspace_crates=$(find . -name Cargo.toml -not -path './target/*' -not -path ./Cargo.toml -exec sed -n 's/^name = "\(.*\)"$/\1/p;/^\[dep/q' {} \; | sort -u)
+  manual_build=yes
   if [ -e "$built" ] && [ -e "$sources" ]; then
-    by_hand=$(find "$target"/*/.fingerprint -mindepth 2 -newer "$built" -printf '%h\n' 2>/dev/null \
-      | sed 's|.*/||; s/-[0-9a-f]*$//' | sort -u | grep -Fx -m 1 -f <(echo "$own") || true)
+    manual_build=$(find "$target"/*/.fingerprint -mindepth 2 -newer "$built" -printf '%h\n' 2>/dev/null \
+      | sed 's|.*/||; s/-[0-9a-f]*$//' | sort -u | grep -Fx -m 1 -f <(echo "$workspace_crates") || true)
   fi
-  if [ -n "$by_hand" ]; then
-    echo "build: ${last%% *} built here last; the workspace's own crates are compiled again"
-    for package in $own; do rm -rf "$target"/*/.fingerprint/"$package"-*; done
+  if [ -n "$manual_build" ]; then
+    echo "build: the target directory was last used by ${last%% *}; rebuilding the workspace crates"
+    for package in $workspace_crates; do rm -rf "$target"/*/.fingerprint/"$package"-*; done
   else
-    echo "build: ${last%% *} built here last; what is the same here is not compiled again"
-    list | awk 'NR == FNR { age[$1 " " $3] = $2; next } { print (($1 " " $3) in age ? "@" age[$1 " " $3] : "now"), $3 }' "$sources" - \
-      | while read -r age path; do touch -d "$age" -- "$path"; done
-    # These hold the path of where they were compiled.
+    echo "build: the target directory was last used by ${last%% *}; reusing artifacts of unchanged files"
+    list | awk 'NR == FNR { mtime[$1 " " $3] = $2; next } { print (($1 " " $3) in mtime ? "@" mtime[$1 " " $3] : "now"), $3 }' "$sources" - \
+      | while read -r mtime path; do touch -d "$mtime" -- "$path"; done
+    # These files embed the path of the checkout that compiled them.
     [ "${last%% *}" = "$PWD" ] || grep -rlZ --include='*.rs' --exclude-dir=target 'env!("CARGO_MANIFEST_DIR")' . | xargs -0r touch --
   fi
 fi
-# The commit that cli/build.rs recorded may be another checkout's, whatever the age of the files in .git.
+# The commit recorded by cli/build.rs may belong to another checkout, regardless of the mtimes in .git.
 commit=$(git --git-dir=.git rev-parse --verify --quiet HEAD 2>/dev/null || true)
 for output in "$target"/*/build/trireme-*/output; do
   if grep -qs '^cargo:rustc-env=TRIREME_COMMIT=' "$output" && ! grep -qx "cargo:rustc-env=TRIREME_COMMIT=${commit:0:12}" "$output"; then
@@ -66,5 +70,5 @@ for output in "$target"/*/build/trireme-*/output; do
   fi
 done
 rm -f "$built"
-printf '%s\n' "$here" > "$place"
+printf '%s\n' "$here" > "$owner_file"
 list > "$sources"

@@ -1,23 +1,23 @@
 #!/usr/bin/env bash
-# Installs the programs by cargo alone from this checkout's last commit, as docs/getting-started/installation.md says, and runs a cluster with
-# them elsewhere.
+# Tests the `cargo install` method from docs/getting-started/installation.md: installs the last commit of this
+# checkout into a temporary directory and starts a cluster from there.
 # Usage: scripts/installed.sh
 set -euo pipefail
 cd "$(dirname "$0")/.."
 checkout=$PWD
-elsewhere=$(mktemp -d /var/tmp/trireme-installed-XXXXXX)
-program="$elsewhere/bin/trireme"
-remove() {
-  if [ -x "$program" ]; then "$program" down --data "$elsewhere/up" > /dev/null; fi
-  rm -rf "$elsewhere"
+prefix=$(mktemp -d /var/tmp/trireme-installed-XXXXXX)
+binary="$prefix/bin/trireme"
+cleanup() {
+  if [ -x "$binary" ]; then "$binary" down --data "$prefix/up" > /dev/null; fi
+  rm -rf "$prefix"
 }
-trap remove EXIT
-cd "$elsewhere"
+trap cleanup EXIT
+cd "$prefix"
 ROCKSDB_LIB_DIR="/usr/lib/$(gcc -dumpmachine)" \
-  cargo install --locked --git "file://$checkout" trireme trireme-proxy --root "$elsewhere"
-if [[ $(ldd "$program") == *librocksdb* ]]; then
-  echo "installed: $("$program" --version), with the distribution's RocksDB"
+  cargo install --locked --git "file://$checkout" trireme trireme-proxy --root "$prefix"
+if [[ $(ldd "$binary") == *librocksdb* ]]; then
+  echo "installed: $("$binary" --version), linked against the system RocksDB"
 else
-  echo 'installed: the distribution has a RocksDB, and the program brought its own' >&2; exit 1
+  echo 'installed: the binary uses the bundled RocksDB instead of the system library' >&2; exit 1
 fi
-"$program" up --data "$elsewhere/up" --servers 1 --nodes 1
+"$binary" up --data "$prefix/up" --servers 1 --nodes 1

@@ -1,26 +1,27 @@
 #!/usr/bin/env bash
-# Fetches what tests/e2e/tests/e2e_kernel boots, from Debian, into ~/.cache/trireme/peers/kernel, and prints that folder: the stock
-# kernel with the tools of AppArmor and NFS in guest/, the emulator in emulator/. All is unpacked and nothing installed: this machine
-# keeps its kernel, and gets no service. Does nothing where it is there already.
+# Downloads the VM for tests/e2e/tests/e2e_kernel from Debian into ~/.cache/trireme/peers/kernel and prints that
+# path. guest/ contains the stock kernel's modules and the AppArmor and NFS tools; emulator/ contains QEMU. Packages
+# are unpacked, not installed, so the host's kernel and services are unaffected. Skips the download if the directory
+# exists.
 set -euo pipefail
 home="${TRIREME_PEERS:-$HOME/.cache/trireme/peers}/kernel"
 
-# unpack FOLDER PACKAGE...
+# Usage: unpack DIRECTORY PACKAGE...
 unpack() {
-  local folder=$1 package; shift
-  mkdir -p "$folder" packages
+  local directory=$1 package; shift
+  mkdir -p "$directory" packages
   (cd packages && apt-get download -qq -o APT::Sandbox::User=root "$@" >&2)
-  for package in packages/*.deb; do dpkg -x "$package" "$folder"; done
+  for package in packages/*.deb; do dpkg -x "$package" "$directory"; done
   rm -r packages
 }
 
-# The packages, and those that they need and this machine lacks.
+# Prints the given packages and those of their dependencies that are not installed.
 with_missing() {
   { printf '%s\n' "$@"; apt-get install --simulate --no-install-recommends "$@" | awk '$1 == "Inst" { print $2 }'; } | sort -u
 }
 
 if [ ! -d "$home" ]; then
-  echo 'kernel: Linux, qemu, AppArmor and NFS from Debian' >&2
+  echo 'kernel: downloading Linux, QEMU, AppArmor and NFS from Debian' >&2
   rm -rf "$home.new" && mkdir -p "$home.new" && cd "$home.new"
   image=$(apt-cache depends linux-image-cloud-amd64 | awk '$1 == "Depends:" { print $2; exit }')
   # shellcheck disable=SC2046

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Makes a Debian package of what was built: the programs, systemd's units, completions and manual pages.
+# Builds a Debian package from the release binaries, systemd units, shell completions and man pages.
 # Usage: scripts/package.sh [DIRECTORY]
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -32,7 +32,7 @@ install -m 755 -t "$root/DEBIAN" packaging/postinst packaging/prerm packaging/po
 
 version=$("$built/trireme" --version | cut -d' ' -f2)
 architecture=$(dpkg --print-architecture)
-# dpkg-shlibdeps wants a source package around it.
+# dpkg-shlibdeps must run inside a source package.
 mkdir "$scratch/debian"
 printf 'Source: trireme\n\nPackage: trireme\nArchitecture: any\n' > "$scratch/debian/control"
 depends=$(cd "$scratch" && dpkg-shlibdeps -O -e"$root/usr/bin/trireme" 2>/dev/null | sed 's/^shlibs:Depends=//')
@@ -41,4 +41,4 @@ sed -e "s/VERSION/$version/; s/ARCHITECTURE/$architecture/; s/SIZE/$(du -sk "$ro
 file="$target/trireme_${version}_$architecture.deb"
 mkdir -p "$target"
 dpkg-deb --root-owner-group -Zxz -z1 --build "$root" "$file" > /dev/null
-echo "package: $file; sudo apt-get install $file"
+echo "package: built $file; install it with: sudo apt-get install $file"

@@ -1,61 +1,61 @@
 #!/usr/bin/env bash
-# Installs what is missing, by apt on Debian and Ubuntu, and says what and why.
+# Installs missing dependencies with apt on Debian and Ubuntu, and prints the purpose of each.
 # Usage: scripts/setup.sh [build] [run] [package] [test] [long] [bench]
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-say() { printf 'setup: %s\n' "$*"; }
+log() { printf 'setup: %s\n' "$*"; }
 fail() { printf 'setup: %s\n' "$*" >&2; exit 1; }
 
-# package|what for
-build_packages='gcc|links Rust programs
+# Format: package|purpose
+build_packages='gcc|linker for Rust
 make|runs the Makefile
 pkg-config|finds the C libraries
 librocksdb-dev|the storage engine (compiling it from source would take 40 minutes of CPU)
-libseccomp-dev|filters system calls of containers'
-run_packages='nftables|service addresses
-iproute2|network namespaces, to look at
-conntrack|forgets UDP flows to endpoints that are gone'
-package_packages='dpkg-dev|finds out which packages the program needs'
+libseccomp-dev|seccomp filters for containers'
+run_packages='nftables|Service routing
+iproute2|inspects network namespaces
+conntrack|deletes UDP flows to removed endpoints'
+package_packages='dpkg-dev|computes the package dependencies'
 test_packages='docker-registry|a real registry for the end-to-end tests
-umoci|makes images for them
+umoci|builds test images
 skopeo|copies images into the registry
-busybox-static|the content of those images
-etcd-server|the peer of the store benchmark
-etcd-client|the same
+busybox-static|content of the test images
+etcd-server|baseline for the store benchmark
+etcd-client|client for the etcd baseline
 zstd|unpacks released binaries and conda packages
-python3-venv|the Python client of Kubernetes
-openssl|certificates as people ask for them
-apache2-utils|passwords for that registry
+python3-venv|installs the Kubernetes Python client
+openssl|creates keys and CSRs in tests
+apache2-utils|htpasswd for the test registry
 curl|a plain HTTP client
 jq|reads JSON in tests
-chromium|the browser that the dashboard is tested in
-libnss3-tools|gives it certificates
-fonts-inter|letters for its pictures
-prometheus|evaluates the board and the alert rules
-libfaketime|clocks that jump, one process at a time
-systemd-container|machines with an init of their own
-dpkg-dev|makes the package that they install'
-long_packages='secilc|compiles the policy of SELinux for an emulated machine
-e2fsprogs|makes its disk
-golang-go|compiles the example in Go
-golang-google-grpc-dev|gRPC for it
-golang-github-golang-protobuf-1-5-dev|the same
-protoc-gen-go-1-5|writes its types
-protoc-gen-go-grpc|writes its client'
-bench_packages='wrk|load over HTTP/1.1 for the proxy benchmark
-nghttp2-client|load over HTTP/2 for it (h2load)
-haproxy|a peer of it
-nginx-light|another, and its upstream
-crun|starts containers beside ours
-runc|the same
-zstd|unpacks the released program, beside which the present one is measured'
+chromium|browser for the dashboard tests
+libnss3-tools|imports certificates into Chromium
+fonts-inter|font for dashboard screenshots
+prometheus|evaluates the Grafana dashboard queries and the alert rules
+libfaketime|simulates clock jumps in individual processes
+systemd-container|runs test machines with their own systemd
+dpkg-dev|builds the package for the installation tests'
+long_packages='secilc|compiles the SELinux policy for the test VM
+e2fsprogs|creates the disk of the test VM
+golang-go|compiles the Go example
+golang-google-grpc-dev|gRPC library for the Go example
+golang-github-golang-protobuf-1-5-dev|protobuf library for the Go example
+protoc-gen-go-1-5|generates Go message types
+protoc-gen-go-grpc|generates the Go gRPC client'
+bench_packages='wrk|HTTP/1.1 load generator for the proxy benchmark
+nghttp2-client|HTTP/2 load generator for the proxy benchmark (h2load)
+haproxy|baseline for the proxy benchmark
+nginx-light|baseline and upstream server for the proxy benchmark
+crun|baseline for the container start benchmark
+runc|baseline for the container start benchmark
+zstd|unpacks the released binary for the release benchmark'
 
-# Where there is no Rust yet, rustup is fetched.
+# If Rust is not installed, rustup must be downloaded.
 if ! PATH="$HOME/.cargo/bin:$PATH" command -v cargo >/dev/null 2>&1; then
   build_packages+='
 curl|fetches rustup
-ca-certificates|knows who it is fetched from'
+ca-certificates|verifies the rustup download server'
 fi
 
 packages_for() {
@@ -66,31 +66,31 @@ packages_for() {
     test) printf '%s\n' "$test_packages" ;;
     long) printf '%s\n' "$long_packages" ;;
     bench) printf '%s\n' "$bench_packages" ;;
-    *) fail "unknown part $1; the parts are: build run package test long bench" ;;
+    *) fail "unknown group $1; expected one of: build run package test long bench" ;;
   esac
 }
 
 missing=()
 reasons=()
-for part in "$@"; do
-  while IFS='|' read -r package why; do
+for group in "$@"; do
+  while IFS='|' read -r package purpose; do
     if ! command -v dpkg-query >/dev/null 2>&1; then
-      missing+=("$package"); reasons+=("$package: $why"); continue
+      missing+=("$package"); reasons+=("$package: $purpose"); continue
     fi
     state=$(dpkg-query -W -f '${db:Status-Status}' "$package" 2>/dev/null || true)
     if [ "$state" != installed ]; then
-      missing+=("$package"); reasons+=("$package: $why")
+      missing+=("$package"); reasons+=("$package: $purpose")
     fi
-  done < <(packages_for "$part")
+  done < <(packages_for "$group")
 done
 
 if [ ${#missing[@]} -gt 0 ]; then
   if ! command -v apt-get >/dev/null 2>&1; then
-    say 'this is neither Debian nor Ubuntu; please install the equivalents of:'
+    log 'this is neither Debian nor Ubuntu; please install the equivalents of:'
     printf '  %s\n' "${reasons[@]}"
     fail 'then run this again (RocksDB 7.8 or later and zstd with headers, libseccomp with headers, nft, ip)'
   fi
-  say 'installing with apt-get:'
+  log 'installing with apt-get:'
   printf '  %s\n' "${reasons[@]}"
   sudo=
   if [ "$(id -u)" != 0 ]; then
@@ -98,7 +98,8 @@ if [ ${#missing[@]} -gt 0 ]; then
     sudo=sudo
   fi
   $sudo env DEBIAN_FRONTEND=noninteractive apt-get update -qq
-  # The registry, etcd, haproxy and nginx are programs for tests and benchmarks here, not services of this machine.
+  # The registry, etcd, haproxy and nginx are only for tests and benchmarks. Prevent apt from starting their
+  # services.
   policy=
   if [ ! -e /usr/sbin/policy-rc.d ]; then
     policy=1
@@ -108,16 +109,16 @@ if [ ${#missing[@]} -gt 0 ]; then
   status=0
   $sudo env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null || status=$?
   [ -z "$policy" ] || $sudo rm -f /usr/sbin/policy-rc.d
-  [ "$status" = 0 ] || fail "apt-get install ${missing[*]} failed; run it by hand to see why"
+  [ "$status" = 0 ] || fail "apt-get install ${missing[*]} failed; run it manually to see the error"
 fi
 
 case " $* " in *' build '*)
   export PATH="$HOME/.cargo/bin:$PATH"
   if ! command -v cargo >/dev/null 2>&1; then
-    say 'installing Rust with rustup (no cargo on the PATH)'
+    log 'installing Rust with rustup (no cargo on the PATH)'
     command -v curl >/dev/null 2>&1 || fail 'curl is needed to fetch rustup: apt-get install curl'
     curl --proto '=https' --tlsv1.2 -sSf https://sh.rustup.rs | sh -s -- -y --profile minimal -c clippy -c rustfmt \
-      || fail 'rustup could not be fetched; install Rust 1.95 or later yourself (https://rustup.rs)'
+      || fail 'failed to download rustup; install Rust 1.95 or later yourself (https://rustup.rs)'
   fi
   need=1.95
   have=$(rustc --version | cut -d' ' -f2)

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# Simulation seeds, each in two processes whose traces are compared byte for byte. That the planted bugs are found is a
-# test of the simulator's own (simulation/tests/regression_seeds.rs). Usage: scripts/simulate.sh [short|long]
+# Runs each simulation seed in two processes and compares their traces byte for byte. A separate test checks that
+# the simulator detects injected bugs (simulation/tests/regression_seeds.rs).
+# Usage: scripts/simulate.sh [short|long]
 set -euo pipefail
 cd "$(dirname "$0")/.."
 export PATH="$HOME/.cargo/bin:$PATH"
@@ -10,6 +11,6 @@ servers=0..20 logic=0..6 proxies=0..20
 simulation="$CARGO_TARGET_DIR/release/simulation"
 "$simulation" world --seeds "$servers" --twice
 "$simulation" logic --seeds "$logic" --twice
-# Six seeds have every workload.
+# Six seeds cover every workload.
 [ "${1:-short}" = short ] || "$simulation" logic --seeds 0..6 --every-crash
 "$simulation" proxy --seeds "$proxies" --twice

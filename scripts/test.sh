@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Everything that CI runs, part by part, with a table of what ran and how long it took at the end.
+# Runs all CI steps, then prints the result and duration of each.
 # Usage: scripts/test.sh [long]
 set -uo pipefail
 cd "$(dirname "$0")/.."
@@ -13,17 +13,17 @@ if [ "$(id -u)" != 0 ]; then
   exec sudo --preserve-env=CARGO_TARGET_DIR,HOME,PATH "$0" "$@"
 fi
 
-# Everything printed goes through one log too, so that the end can say again what went wrong.
+# Copy all output to a log, so that the summary can repeat the failures.
 log=$(mktemp)
-aside=$(mktemp -d)
+job_dir=$(mktemp -d)
 # shellcheck disable=SC2046
-trap 'kill $(jobs -p) 2>/dev/null; rm -rf "$log" "$aside"' EXIT
+trap 'kill $(jobs -p) 2>/dev/null; rm -rf "$log" "$job_dir"' EXIT
 exec 3>&1
 exec > >(exec tee --ignore-interrupts "$log") 2>&1
 
 names=() times=() results=()
 failed=0 skipped=0
-part() {
+step() {
   local name=$1; shift
   printf '\n=== %s: %s\n' "$name" "$*"
   local begin=$SECONDS status=0
@@ -34,73 +34,73 @@ part() {
   else results+=("FAILED ($status)"); failed=$((failed + 1)); fi
 }
 
-# Begins what leaves room for others beside it. `finished NAME` waits for it, and says what it said.
-begin() {
+# Starts a low-priority background job. `wait_for NAME` waits for it and prints its output.
+start_background() {
   local name=$1; shift
-  nice -n 10 "$@" > "$aside/$name" 2>&1 &
-  echo $! > "$aside/$name.pid"
+  nice -n 10 "$@" > "$job_dir/$name" 2>&1 &
+  echo $! > "$job_dir/$name.pid"
 }
-finished() {
+wait_for() {
   local status=0
-  wait "$(cat "$aside/$1.pid")" || status=$?
-  cat "$aside/$1"
+  wait "$(cat "$job_dir/$1.pid")" || status=$?
+  cat "$job_dir/$1"
   return "$status"
 }
 
 also=()
 [ "$mode" != long ] || also=(long)
-part 'set-up' scripts/setup.sh build run test "${also[@]}"
+step 'setup' scripts/setup.sh build run test "${also[@]}"
 scripts/checkout.sh
-begin peers scripts/peers.sh "$mode"
-part 'format' cargo fmt --all --check
-part 'clippy' cargo clippy --locked --release --workspace --all-targets -- -D warnings
-part 'purity' cargo run --locked --release --quiet --package xtask -- tidy
-part 'licences' cargo run --locked --release --quiet --package xtask -- licences
-part 'build' scripts/build.sh tests
-part 'stock clients' finished peers
-part 'unit and property tests' scripts/programs.sh 3 regression_seeds --exclude e2e --exclude envoy-parity --tests --
-begin simulation scripts/simulate.sh "$mode"
-part 'Envoy parity' cargo test --locked --release --workspace --test envoy_parity --no-fail-fast -- --nocapture
-part 'simulation' finished simulation
-part 'end to end' scripts/programs.sh 3 'e2e_resource_budgets|e2e_upgrade' --test 'e2e_*' -- --test-threads=1 --nocapture
+start_background peers scripts/peers.sh "$mode"
+step 'format' cargo fmt --all --check
+step 'clippy' cargo clippy --locked --release --workspace --all-targets -- -D warnings
+step 'tidy' cargo run --locked --release --quiet --package xtask -- tidy
+step 'licences' cargo run --locked --release --quiet --package xtask -- licences
+step 'build' scripts/build.sh tests
+step 'download test clients' wait_for peers
+step 'unit and property tests' scripts/programs.sh 3 regression_seeds --exclude e2e --exclude envoy-parity --tests --
+start_background simulation scripts/simulate.sh "$mode"
+step 'Envoy parity' cargo test --locked --release --workspace --test envoy_parity --no-fail-fast -- --nocapture
+step 'simulation' wait_for simulation
+step 'end-to-end tests' scripts/programs.sh 3 'e2e_resource_budgets|e2e_upgrade' --test 'e2e_*' -- --test-threads=1 --nocapture
 if [ "$mode" = long ]; then
-  part 'end to end, long' cargo test --locked --release --workspace --test 'e2e_*' --no-fail-fast -- --test-threads=1 --nocapture --ignored
-  part 'installed by cargo' scripts/installed.sh
-  part 'fuzzing' scripts/fuzz.sh 45
-  part 'measurements' scripts/bench.sh
+  step 'end-to-end tests (long)' cargo test --locked --release --workspace --test 'e2e_*' --no-fail-fast -- --test-threads=1 --nocapture --ignored
+  step 'cargo install' scripts/installed.sh
+  step 'fuzzing' scripts/fuzz.sh 45
+  step 'benchmarks' scripts/bench.sh
 fi
 
 scripts/checkout.sh built
 
-# What made parts fail, by the log: a panic's or an error's first lines, with the test's name where it is known. Parts
-# that passed may have them too, as the oracle where it asked again.
+# Prints the first lines of each panic or error in the log, with the test name if known. Only failed steps are
+# included: a step that passed can also log errors, for example when an Envoy parity check succeeds on retry.
 failures() {
   local index bad='|'
   for index in "${!names[@]}"; do
     [[ ${results[$index]} != FAILED* ]] || bad+="${names[$index]}|"
   done
   awk -v bad="$bad" '
-    /^=== /                { part = $0; sub(/^=== /, "", part); sub(/:.*/, "", part); shown = index(bad, "|" part "|") }
+    /^=== /                { step = $0; sub(/^=== /, "", step); sub(/:.*/, "", step); shown = index(bad, "|" step "|") }
     !shown                 { next }
     /^(=== |test )/         { test = ""; left = 0 }
     /^---- .* stdout ----$/ { test = $2 ": " }
     /^(thread .* panicked at |Error: )|  DIFFERENT$/ { left = 3 }
     /^stack backtrace:/     { left = 0 }
-    left > 0 && /[^ \t]/   { print part ": " test $0; left-- }
-    /^error(\[|:)/         { left = 0; if (!/test failed, to rerun|target(s)? failed/) print part ": " $0 }
+    left > 0 && /[^ \t]/   { print step ": " test $0; left-- }
+    /^error(\[|:)/         { left = 0; if (!/test failed, to rerun|target(s)? failed/) print step ": " $0 }
   ' "$log" | cut -c1-400 | head -n 40
 }
 
-# The rest is printed past the log, once all before it has gone through.
-printf '\n%-28s %8s  %s\n' part seconds result
-until grep -q '^part  *seconds  result$' "$log"; do sleep 0.05; done
+# Wait until all earlier output has reached the log, then print the summary directly.
+printf '\n%-28s %8s  %s\n' step seconds result
+until grep -q '^step  *seconds  result$' "$log"; do sleep 0.05; done
 exec >&3 2>&3
 total=0
 for index in "${!names[@]}"; do
   printf '%-28s %8d  %s\n' "${names[$index]}" "${times[$index]}" "${results[$index]}"
   total=$((total + times[index]))
 done
-printf '%-28s %8d\n' all "$total"
+printf '%-28s %8d\n' total "$total"
 # Tests with a missing prerequisite report themselves through the crate in tests/skip.
 mapfile -t skipped_tests < <(sed -n 's/^SKIPPED //p' "$log" | sort -u)
 [ ${#skipped_tests[@]} = 0 ] || printf 'skipped: %s\n' "${skipped_tests[@]}"
