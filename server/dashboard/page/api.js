@@ -1,18 +1,18 @@
-// Requests to the server as the user. A token lives in this tab's storage, never in a cookie.
+// API client that authenticates as the user. The token is kept in the tab's session storage, never in a cookie.
 
 import { assign } from './live.js';
 
-const ANSWER_MS = 20_000;
+const REQUEST_TIMEOUT_MS = 20_000;
 
-export const session = { token: sessionStorage.getItem('token'), user: null, refusal: null };
+export const session = { token: sessionStorage.getItem('token'), user: null, rejection: null };
 
 export function setToken(token) {
   if (token) sessionStorage.setItem('token', token);
   else sessionStorage.removeItem('token');
-  assign(session, { token, user: null, refusal: null });
+  assign(session, { token, user: null, rejection: null });
 }
 
-/** A path with those parameters that have a value. */
+/** Builds a URL from a path and the query parameters that have a value. */
 export function address(path, parameters = {}) {
   const pairs = Object.entries(parameters).flatMap(([name, values]) => [values].flat().filter(Boolean).map((it) => [name, it]));
   return pairs.length ? `${path}?${new URLSearchParams(pairs)}` : path;
@@ -20,10 +20,10 @@ export function address(path, parameters = {}) {
 
 export const failure = ({ code, message }) => Object.assign(new Error(message), { code });
 
-/** Whether the same request may do better in a moment. */
-export const isPassing = (error) => !(error.code >= 400 && error.code < 500);
+/** Returns true if the error is transient, so that a retry may succeed. */
+export const isTransient = (error) => !(error.code >= 400 && error.code < 500);
 
-export const within = (ms, signal) => AbortSignal.any([AbortSignal.timeout(ms), signal].filter(Boolean));
+export const withTimeout = (ms, signal) => AbortSignal.any([AbortSignal.timeout(ms), signal].filter(Boolean));
 
 export async function send(path, { method, body, accept = 'application/json', signal } = {}) {
   const { token } = session;
@@ -33,20 +33,20 @@ export async function send(path, { method, body, accept = 'application/json', si
   const response = await fetch(path, { method, headers, signal, cache: 'no-store', body: body && JSON.stringify(body) });
   if (response.ok) return response;
   if (response.status === 401 && token === session.token && (token || session.user)) {
-    const refusal = session.user ? 'Your sign-in has ended.' : 'This token is not accepted: it is wrong, or has expired.';
+    const rejection = session.user ? 'Your session has expired.' : 'The token is invalid or has expired.';
     setToken(null);
-    session.refusal = refusal;
+    session.rejection = rejection;
   }
   const status = await response.json().catch(() => ({}));
-  throw failure({ code: response.status, message: status.message ?? `The server answered ${response.status}.` });
+  throw failure({ code: response.status, message: status.message ?? `The server returned HTTP ${response.status}.` });
 }
 
-export async function ask(path, options = {}) {
-  const response = await send(path, { ...options, signal: within(ANSWER_MS, options.signal) });
+export async function fetchBody(path, options = {}) {
+  const response = await send(path, { ...options, signal: withTimeout(REQUEST_TIMEOUT_MS, options.signal) });
   return options.accept === 'application/yaml' ? response.text() : response.json();
 }
 
-/** A response's lines, as many at once as have come; what is longer than `longest` is broken. */
+/** Yields the lines of a response in batches as they arrive. Lines longer than `longest` are split. */
 export async function* lines(response, longest = Infinity) {
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
   let rest = '';

@@ -1,11 +1,14 @@
-// Views describe elements, and the document is brought to that in place, so that focus, selection and scrolling survive.
-// Strings become text nodes and nothing else.
+// Minimal virtual DOM. The document is patched in place, which preserves focus, selection and scroll position.
+// Strings always become text nodes and are never parsed as HTML.
 
 const SVG = 'http://www.w3.org/2000/svg';
 
 const shown = (children) => children.flat(Infinity).map((it) => (it?.tag ? it : it || it === 0 ? String(it) : ''));
 
-/** An element: `h('a.quiet', { href }, 'text')`. One with another `key` is made anew; `drawn` gets it after each drawing. */
+/**
+ * Describes an element: `h('a.quiet', { href }, 'text')`. Changing `key` recreates it. `drawn` is called with the
+ * DOM element after each render.
+ */
 export function h(name, ...rest) {
   const [tag, ...classes] = name.split('.');
   const given = rest[0]?.constructor === Object && !rest[0].tag ? rest.shift() : {};

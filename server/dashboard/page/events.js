@@ -1,4 +1,4 @@
-// Events, the newest first.
+// Event list, newest first.
 
 import { h } from './dom.js';
 import { linkToReference, pathOf } from './kinds.js';
@@ -21,13 +21,13 @@ export function eventTable(state, { filter, ofOne, none } = {}) {
   const href = (event) => linkToReference(event.involvedObject);
   const times = (event) => event.series?.count ?? event.count ?? 1;
   const columns = [
-    { name: 'Seen', text: (it) => age(timeOf(it)), number: (it) => -timeOf(it) },
+    { name: 'Last seen', text: (it) => age(timeOf(it)), number: (it) => -timeOf(it) },
     { name: 'Reason', text: (it) => it.reason, show: (it) => badge(it.type === 'Warning' ? 'wait' : 'idle', it.reason) },
     !ofOne && { name: 'Object', text: subject, show: (it) => h('a', { href: href(it) }, subject(it)) },
     { name: 'Message', text: (it) => it.message, wide: true },
-    { name: 'Times', text: times, number: times },
+    { name: 'Count', text: times, number: times },
   ].filter(Boolean);
-  return loaded(state, (items) => table({ name: 'events', items, columns, filter, none, sort: 'Seen', key: nameOf, href: ofOne ? null : href }));
+  return loaded(state, (items) => table({ name: 'events', items, columns, filter, none, sort: 'Last seen', key: nameOf, href: ofOne ? null : href }));
 }
 
 export function events() {

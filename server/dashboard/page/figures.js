@@ -1,23 +1,23 @@
-// The mesh's figures, and sums of them.
+// Mesh traffic metrics and their aggregation.
 
-import { poll, question } from './watch.js';
+import { poll, dashboardApi } from './watch.js';
 import { sum } from './words.js';
 
-/** As proxies count durations, in microseconds. */
+/** Must match the proxy's duration histogram, which is in microseconds. */
 const BUCKETS_PER_DOUBLING = 4;
 
-export const trafficOf = (namespace) => poll(question('traffic', { namespace }), 1000);
+export const trafficOf = (namespace) => poll(dashboardApi('traffic', { namespace }), 1000);
 
-function added(maps) {
+function sumByKey(maps) {
   const all = new Map();
   for (const [key, number] of maps.flatMap(Object.entries)) all.set(key, (all.get(key) ?? 0) + number);
   return [...all];
 }
 
-/** Where there are requests, plain connections count by their bytes alone. */
+/** Aggregates traffic rows. If there are HTTP rows, TCP rows contribute only their byte counts. */
 export function total(all) {
   const rows = all.every((row) => row.tcp) ? all : all.filter((row) => !row.tcp);
-  const buckets = added(rows.map((row) => row.counts.durations)).sort(([a], [b]) => a - b);
+  const buckets = sumByKey(rows.map((row) => row.counts.durations)).sort(([a], [b]) => a - b);
   const quantile = (share) => {
     let left = share * sum(buckets, ([, number]) => number);
     const found = buckets.find(([, number]) => (left -= number) <= 0);
@@ -28,7 +28,7 @@ export function total(all) {
     rate: sum(rows, (row) => row.rate),
     bytesRate: sum(all, (row) => row.bytes_rate),
     failures: number && sum(rows, (row) => row.counts.failed) / number,
-    outcomes: added(rows.map((row) => row.counts.outcomes)).map(([outcome, some]) => [outcome, some / number]).sort(),
+    outcomes: sumByKey(rows.map((row) => row.counts.outcomes)).map(([outcome, some]) => [outcome, some / number]).sort(),
     tcp: rows.length > 0 && rows.every((row) => row.tcp),
     mutual: all.length > 0 && all.every((row) => row.mutual),
     p50: quantile(0.5),
@@ -38,12 +38,12 @@ export function total(all) {
 }
 
 const FLAGS = {
-  UH: 'no healthy host', UF: 'no connection to the host', UO: 'circuit breaker', NR: 'no route', NC: 'no such subset or service',
-  URX: 'retries used up', UT: 'timeout', UC: 'the host hung up', UR: 'the host reset it', DC: 'the client hung up',
-  DI: 'delay injected', FI: 'fault injected', RL: 'rate limit', UAEX: 'refused by an authorizer',
+  UH: 'no healthy upstream', UF: 'upstream connection failure', UO: 'circuit breaker', NR: 'no route', NC: 'no such subset or service',
+  URX: 'retry limit exceeded', UT: 'timeout', UC: 'upstream disconnected', UR: 'upstream reset', DC: 'client disconnected',
+  DI: 'delay injected', FI: 'fault injected', RL: 'rate limit', UAEX: 'denied by external authorization',
 };
 
-/** Envoy's flags in an outcome, in words. */
-export const meaning = (outcome) => (outcome.split(' ')[1] ?? '').split(',').map((flag) => FLAGS[flag]).filter(Boolean).join(', ');
+/** Describes the Envoy response flags of an outcome. */
+export const describeFlags = (outcome) => (outcome.split(' ')[1] ?? '').split(',').map((flag) => FLAGS[flag]).filter(Boolean).join(', ');
 
 export const toneOfOutcome = (outcome) => (/^([123]|grpc-0)/.test(outcome) ? 'good' : /^[4g]/.test(outcome) ? 'wait' : 'bad');

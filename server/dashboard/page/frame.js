@@ -1,4 +1,4 @@
-// What is around every view: the menu, the namespace, who is signed in, and whether it is all still live.
+// Page layout shared by all views: menu, namespace selector, current user and connection status.
 
 import { session, setToken } from './api.js';
 import { h } from './dom.js';
@@ -7,9 +7,9 @@ import { outage, redraw } from './live.js';
 import { openPalette, palette } from './palette.js';
 import { choice, empty, field, loaded, notice } from './parts.js';
 import { go, link, refine, route } from './route.js';
-import { elsewhere } from './servers.js';
+import { otherServerLinks } from './servers.js';
 import { MENU, view } from './views.js';
-import { may, once, poll, question } from './watch.js';
+import { may, once, poll, dashboardApi } from './watch.js';
 
 function namespaces(everywhere) {
   const { ns = '' } = route.query;
@@ -21,7 +21,7 @@ function namespaces(everywhere) {
 }
 
 function menu() {
-  const closed = { Nodes: may('list', { plural: 'nodes' }) === false, Servers: once(question('servers')).error };
+  const closed = { Nodes: may('list', { plural: 'nodes' }) === false, Servers: once(dashboardApi('servers')).error };
   const item = ({ title, key, icon, ids }) =>
     !closed[title] && h('a', { href: link([ids[0]]), title: `g ${key}`, 'aria-current': ids.includes(route.parts[0] ?? 'overview') && 'page' },
       h('svg', { viewBox: '0 0 16 16', 'aria-hidden': true }, h('path', { d: icon })), title);
@@ -35,17 +35,17 @@ function account() {
     redraw();
   };
   return h('.account', h('span', { title: username }, username.replace('system:serviceaccount:', '')),
-    choice('Colours', localStorage.getItem('theme') ?? '', [['', 'Auto'], ['light', 'Light'], ['dark', 'Dark']], choose),
+    choice('Theme', localStorage.getItem('theme') ?? '', [['', 'Auto'], ['light', 'Light'], ['dark', 'Dark']], choose),
     session.token && h('button.button', { onclick: () => setToken(null) }, 'Sign out'));
 }
 
-/** Custom resources may hold anything; the way elsewhere stays open. */
+/** Catches rendering errors so that navigation keeps working. Custom resources can contain arbitrary data. */
 function content() {
   try {
     return view();
   } catch (error) {
     console.error(error);
-    return empty('This cannot be shown', h('p', error.message));
+    return empty('Failed to display this page', h('p', error.message));
   }
 }
 
@@ -62,7 +62,7 @@ export function frame() {
   const lost = outage();
   return h('.frame', side,
     h('main', { key: route.parts.join('/'), class: lost && 'stale' },
-      lost && notice('bad outage', h('strong', 'Not live.'), lost.code ? lost.message : 'The server does not answer.', h('span.quiet', 'Trying again…'), elsewhere()),
+      lost && notice('bad outage', h('strong', 'Data may be out of date.'), lost.code ? lost.message : 'The server is not responding.', h('span.quiet', 'Retrying…'), otherServerLinks()),
       shown),
     palette());
 }

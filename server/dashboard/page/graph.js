@@ -1,4 +1,4 @@
-// Traffic as a picture: workloads call services, and services lead to workloads.
+// Traffic graph: workloads call services, and services route to workloads.
 
 import { h } from './dom.js';
 import { total } from './figures.js';
@@ -7,11 +7,11 @@ import { BOX, layOut } from './layout.js';
 import { linkHere, route } from './route.js';
 import { bytes, duration, percent, rate } from './words.js';
 
-const MAX_LETTERS = 22;
-/** A large picture shrinks so far, and is scrolled then. */
-const LEAST_SCALE = 0.7;
-/** An edge that leads up runs beside those that lead down. */
-const ASIDE = 64;
+const MAX_LABEL_LENGTH = 22;
+/** Minimum scale of a large graph. Beyond this, the graph scrolls. */
+const MIN_SCALE = 0.7;
+/** Horizontal offset that separates upward edges from downward edges. */
+const BACK_EDGE_OFFSET = 64;
 
 const workload = ({ namespace, name }) =>
   (name ? { id: `${namespace}/${name}`, type: 'workload', namespace, name } : { id: 'outside', type: 'outside', name: 'outside the mesh' });
@@ -21,23 +21,23 @@ export function service(host) {
   return { id: `@${host}`, type: 'service', namespace, name: name || 'unknown' };
 }
 
-/** The nodes that a way passes. */
-export const stations = (way) => [workload(way.source), service(way.service), ...(way.destination.name ? [workload(way.destination)] : [])];
+/** Returns the graph nodes along a traffic path. */
+export const pathNodes = (way) => [workload(way.source), service(way.service), ...(way.destination.name ? [workload(way.destination)] : [])];
 
 export function graphOf(rows, ejected) {
   const [nodes, edges] = [new Map(), new Map()];
-  const known = (map, it) => map.get(it.id) ?? map.set(it.id, { ...it, rows: [], sent: [], ejected: [], in: [], out: [] }).get(it.id);
-  const note = (way, list, item) => {
-    const passed = stations(way).map((it) => known(nodes, it));
+  const getOrInsert = (map, it) => map.get(it.id) ?? map.set(it.id, { ...it, rows: [], sent: [], ejected: [], in: [], out: [] }).get(it.id);
+  const record = (way, list, item) => {
+    const passed = pathNodes(way).map((it) => getOrInsert(nodes, it));
     if (list === 'rows') passed[0].sent.push(item);
     passed.slice(1).forEach((to, before) => {
       const from = passed[before];
-      const edge = known(edges, { id: `${from.id} ${to.id}`, from, to });
+      const edge = getOrInsert(edges, { id: `${from.id} ${to.id}`, from, to });
       if (list === 'rows' || to === passed.at(-1)) [to, edge].forEach((it) => it[list].push(item));
     });
   };
-  rows.forEach((row) => note(row, 'rows', row));
-  ejected.forEach((host) => note(host.way, 'ejected', host));
+  rows.forEach((row) => record(row, 'rows', row));
+  ejected.forEach((host) => record(host.way, 'ejected', host));
   const sorted = (map) => [...map.keys()].sort().map((id) => map.get(id));
   const graph = { nodes: sorted(nodes), edges: sorted(edges) };
   for (const edge of graph.edges) {
@@ -50,20 +50,20 @@ export function graphOf(rows, ejected) {
 }
 
 const toneOf = ({ total }) => (total.rate || total.bytesRate ? toneOfFailures(total.failures) : 'idle');
-const cut = (text) => (text.length > MAX_LETTERS ? `${text.slice(0, MAX_LETTERS - 9)}…${text.slice(-8)}` : text);
+const truncate = (text) => (text.length > MAX_LABEL_LENGTH ? `${text.slice(0, MAX_LABEL_LENGTH - 9)}…${text.slice(-8)}` : text);
 const amount = (total) => (total.tcp ? `${bytes(total.bytesRate)}/s` : rate(total.rate));
 
 function label({ from, rows, ejected, total }) {
   if (!rows.length) return ejected.length ? 'ejected' : '';
   if (from.type !== 'service' || !from.total.rate || total.tcp !== from.total.tcp) return amount(total);
   const subsets = [...new Set(rows.map((row) => row.subset))].filter(Boolean).join(', ');
-  return subsets || from.out.length > 1 ? `${cut(subsets)} ${percent(total.rate / from.total.rate)}`.trim() : '';
+  return subsets || from.out.length > 1 ? `${truncate(subsets)} ${percent(total.rate / from.total.rate)}`.trim() : '';
 }
 
 function arrow(edge, chosen) {
   const sign = Math.sign(edge.to.y - edge.from.y);
   const half = (sign * BOX.height) / 2;
-  const points = edge.places.map(({ x, y, id }) => ({ x: x + (id && sign < 0 ? ASIDE : 0), y }));
+  const points = edge.places.map(({ x, y, id }) => ({ x: x + (id && sign < 0 ? BACK_EDGE_OFFSET : 0), y }));
   const [first, second, last] = [points[0], points[1], points.at(-1)];
   const bends = points.slice(1).map((to, before) => {
     const from = points[before];
@@ -82,27 +82,27 @@ function arrow(edge, chosen) {
   ];
 }
 
-function box(node, chosen, namesakes) {
+function box(node, chosen, nodesByName) {
   const { id, type, name, namespace, total, x, y } = node;
   const { width, height } = BOX;
   const hosts = new Set(node.ejected.map((it) => it.address)).size;
-  const isForeign = namespace && (route.query.ns ? namespace !== route.query.ns : namesakes.get(name).some((it) => it.namespace !== namespace));
+  const isForeign = namespace && (route.query.ns ? namespace !== route.query.ns : nodesByName.get(name).some((it) => it.namespace !== namespace));
   return h('a.node', { key: id, class: `${type} ${toneOf(node)}`, href: linkHere({ at: node !== chosen && id }), 'aria-current': node === chosen, transform: `translate(${x} ${y})` },
     h('title', [type, namespace, name].filter(Boolean).join(' ')),
     h('rect', { x: -width / 2, y: -height / 2, width, height, rx: type === 'service' ? height / 2 : 7 }),
-    h('text.name', { y: -3 }, cut(name)),
-    h('text', { y: 13 }, amount(total), total.p95 && ` · ${duration(total.p95)}`, total.failures > 0 && h('tspan', ` · ${percent(total.failures)} fail`)),
-    isForeign && h('text.place', { x: -width / 2 + 4, y: -height / 2 - 4 }, cut(namespace)),
+    h('text.name', { y: -3 }, truncate(name)),
+    h('text', { y: 13 }, amount(total), total.p95 && ` · ${duration(total.p95)}`, total.failures > 0 && h('tspan', ` · ${percent(total.failures)} errors`)),
+    isForeign && h('text.place', { x: -width / 2 + 4, y: -height / 2 - 4 }, truncate(namespace)),
     type === 'workload' && node.in.length > 0 && total.mutual &&
       h('path.lock', { d: `M${-width / 2 + 7} -13h7v5h-7zm1.5 0v-2a2 2 0 0 1 4 0v2` }, h('title', 'Mutual TLS')),
     hosts > 0 && h('g.ejected', { transform: `translate(${width / 2 - 32} ${-height / 2 - 2})` },
       h('rect', { x: -36, y: -9, width: 72, height: 18, rx: 9 }), h('text', { y: 4 }, `${hosts} ejected`)));
 }
 
-export function picture({ nodes, edges, width, height }, chosen) {
+export function renderGraph({ nodes, edges, width, height }, chosen) {
   const arrows = edges.map((edge) => arrow(edge, chosen));
-  const namesakes = Map.groupBy(nodes, (node) => node.name);
-  const style = `max-width: ${width}px; max-height: ${height}px; min-width: ${width * LEAST_SCALE}px; min-height: ${height * LEAST_SCALE}px`;
-  return h('svg.graph', { viewBox: `0 0 ${width} ${height}`, style, 'aria-label': 'Who calls whom' },
-    h('g', arrows.map(([way]) => way)), h('g', arrows.map(([, text]) => text)), h('g', nodes.map((node) => box(node, chosen, namesakes))));
+  const nodesByName = Map.groupBy(nodes, (node) => node.name);
+  const style = `max-width: ${width}px; max-height: ${height}px; min-width: ${width * MIN_SCALE}px; min-height: ${height * MIN_SCALE}px`;
+  return h('svg.graph', { viewBox: `0 0 ${width} ${height}`, style, 'aria-label': 'Traffic graph' },
+    h('g', arrows.map(([way]) => way)), h('g', arrows.map(([, text]) => text)), h('g', nodes.map((node) => box(node, chosen, nodesByName))));
 }

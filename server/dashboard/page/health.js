@@ -1,4 +1,4 @@
-// Whether something is well, by the words that kubectl prints for it.
+// Maps the status values that kubectl prints to a health tone.
 
 const GOOD = /^(Running|Ready|Active|Bound|Available)$/;
 const DONE = /^(Completed?|Succeeded|Suspended|Released)$/;
@@ -14,7 +14,7 @@ export function toneOfRow({ cells: { Status, Ready, Desired } }) {
   return lacks ? 'wait' : wanted ? 'good' : 'idle';
 }
 
-export const isUnwell = (row) => ['wait', 'bad'].includes(toneOfRow(row));
+export const isUnhealthy = (row) => ['wait', 'bad'].includes(toneOfRow(row));
 
 export function toneOfCondition({ type, status, reason }) {
   if (reason === 'PodCompleted') return 'idle';
@@ -22,5 +22,5 @@ export function toneOfCondition({ type, status, reason }) {
   return status === wanted ? 'good' : 'wait';
 }
 
-/** By the share of requests that fail. */
+/** Returns the tone for an error rate between 0 and 1. */
 export const toneOfFailures = (share) => (share >= 0.05 ? 'bad' : share > 0 ? 'wait' : 'good');

@@ -1,10 +1,10 @@
-// The keyboard.
+// Keyboard shortcuts.
 
 import { openPalette } from './palette.js';
 import { go, link } from './route.js';
 import { ENTRIES } from './views.js';
 
-let before;
+let previousKey;
 
 const focus = (selector) => document.querySelector(selector)?.focus();
 
@@ -22,8 +22,8 @@ function actionOf({ key, target, ctrlKey, metaKey, altKey }) {
   const arrows = { ArrowDown: () => step(1), ArrowUp: () => step(-1) };
   if (target.matches('[type=search]')) return { ...arrows, Escape: () => target.blur() }[key];
   if (target.matches('input:not([type=checkbox]), select, textarea')) return null;
-  const entry = before === 'g' && ENTRIES.find((it) => it.key === key);
-  before = key;
+  const entry = previousKey === 'g' && ENTRIES.find((it) => it.key === key);
+  previousKey = key;
   if (entry) return () => go(link([entry.ids[0]]));
   return {
     ...(target.closest('.row') && arrows),

@@ -1,18 +1,19 @@
-// The kinds that the cluster serves, its users' own among them, by the names that kubectl has: `pods`, `deployments.apps`.
+// API discovery. Resources, including custom resources, are identified by their kubectl names: `pods`,
+// `deployments.apps`.
 
 import { link } from './route.js';
 import { poll } from './watch.js';
 
 const DISCOVERY = 'application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList';
-const AGAIN_MS = 60_000;
+const POLL_INTERVAL_MS = 60_000;
 
 export const kinds = new Map();
 
-/** Fills `kinds`; answers a state that has a value when that is done. */
+/** Populates `kinds`. Returns a state whose value is set once discovery is complete. */
 export function discover() {
-  const answers = ['/api', '/apis'].map((path) => poll(path, AGAIN_MS, { accept: DISCOVERY }));
+  const responses = ['/api', '/apis'].map((path) => poll(path, POLL_INTERVAL_MS, { accept: DISCOVERY }));
   kinds.clear();
-  for (const { metadata, versions } of answers.flatMap((it) => it.value?.items ?? [])) {
+  for (const { metadata, versions } of responses.flatMap((it) => it.value?.items ?? [])) {
     const group = metadata?.name ?? '';
     for (const { version, resources } of versions ?? []) {
       for (const { resource: plural, responseKind, scope, verbs, subresources } of resources ?? []) {
@@ -26,7 +27,7 @@ export function discover() {
       }
     }
   }
-  return answers.find((it) => !it.value) ?? answers[0];
+  return responses.find((it) => !it.value) ?? responses[0];
 }
 
 export function pathOf(id, namespace, ...rest) {
@@ -37,7 +38,7 @@ export function pathOf(id, namespace, ...rest) {
 
 export const linkTo = (id, { namespace, name }, query) => link([id, kinds.get(id).namespaced && namespace, name], query);
 
-/** Where an owner or the subject of an event is shown, if its kind is served. */
+/** Returns the link to an owner or an event's involved object, if its kind is served. */
 export function linkToReference({ apiVersion = '', kind, namespace, name }) {
   const group = apiVersion.includes('/') ? apiVersion.split('/')[0] : '';
   const found = [...kinds.values()].find((it) => it.name === kind && it.group === group);

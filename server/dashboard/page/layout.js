@@ -1,14 +1,14 @@
-// Places a graph in layers from top to bottom, in Sugiyama's way. The same graph always gets the same picture.
+// Layered top-to-bottom graph layout (Sugiyama method). The layout is deterministic.
 
 import { sum } from './words.js';
 
 export const BOX = { width: 176, height: 46 };
 const GAP = { across: 22, down: 50 };
-/** Where an edge passes a layer. */
+/** Width reserved for an edge that crosses a layer. */
 const LANE = 40;
 const SWEEPS = 4;
 
-/** Gives each node a layer below all who call it; an edge that closes a circle does not count. */
+/** Assigns each node a layer below all of its callers. Edges that close a cycle are ignored. */
 function rank(nodes) {
   const order = [];
   const seen = new Set();
@@ -23,7 +23,7 @@ function rank(nodes) {
   for (const node of nodes.filter((it) => !it.in.length && it.out.length)) node.layer = Math.min(...node.out.map((edge) => edge.to.layer)) - 1;
 }
 
-/** Moves a layer's places as near to their neighbours on one side as they can be without touching. */
+/** Moves the items of a layer as close as possible to their neighbours on one side without overlapping. */
 function align(layer, side) {
   for (const place of layer) place.wanted = place[side].length ? sum(place[side], (it) => it.x) / place[side].length : place.x;
   layer.sort((a, b) => a.wanted - b.wanted);
@@ -40,7 +40,7 @@ function align(layer, side) {
   for (const { places, shift } of blocks) places.forEach((it) => (it.x = shift + it.offset));
 }
 
-/** Gives nodes their middles `x` and `y`, and edges the `places` that they pass; answers the size of it all. */
+/** Sets the centre (`x`, `y`) of each node and the waypoints (`places`) of each edge. Returns the size of the graph. */
 export function layOut(nodes, edges) {
   rank(nodes);
   const layers = [];

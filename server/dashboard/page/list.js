@@ -1,4 +1,4 @@
-// The objects of any kind, in kubectl's columns.
+// List view for any kind, with the same columns as kubectl.
 
 import { h } from './dom.js';
 import { toneOfRow } from './health.js';
@@ -8,10 +8,10 @@ import { link, route } from './route.js';
 import { table } from './table.js';
 import { nameOf, usage } from './usage.js';
 import { rows } from './watch.js';
-import { age, bytes, cores } from './words.js';
+import { age, bytes, cores } from './format.js';
 
-/** Kinds that stand beside each other as tabs. */
-export const FAMILIES = {
+/** Groups of kinds that are shown as tabs of one page. */
+export const KIND_GROUPS = {
   Workloads: ['deployments.apps', 'statefulsets.apps', 'daemonsets.apps', 'jobs.batch', 'cronjobs.batch', 'replicasets.apps'],
   Network: ['services', 'ingresses.networking.k8s.io', 'networkpolicies.networking.k8s.io'],
   Storage: ['persistentvolumeclaims', 'persistentvolumes', 'configmaps'],
@@ -21,15 +21,15 @@ export const FAMILIES = {
     'httproutes.gateway.networking.k8s.io',
   ],
 };
-/** Of `kubectl get -o wide`, and shown all the same. */
-const WANTED = ['Node', 'Images', 'Internal-IP'];
+/** Columns of `kubectl get -o wide` that are shown by default. */
+const DEFAULT_WIDE_COLUMNS = ['Node', 'Images', 'Internal-IP'];
 
 function columnOf(id, name, names) {
   const text = ({ cells }) => String(cells[name] ?? '').replace('<none>', '');
-  const made = ({ metadata }) => metadata.creationTimestamp;
+  const createdAt = ({ metadata }) => metadata.creationTimestamp;
   if (name === 'Name') return { name, text, show: (row) => h('a', { href: linkTo(id, row.metadata) }, text(row)) };
-  if (name === 'Age') return { name, text: (row) => age(made(row)), number: (row) => -Date.parse(made(row)) };
-  // The server's "(5s ago)" would stand still.
+  if (name === 'Age') return { name, text: (row) => age(createdAt(row)), number: (row) => -Date.parse(createdAt(row)) };
+  // Drop the server's "(5s ago)" suffix, which would become stale.
   if (name === 'Restarts') return { name, text: (row) => text(row).split(' ')[0] };
   if (name === (names.includes('Status') ? 'Status' : 'Ready')) return { name, text, show: (row) => badge(toneOfRow(row), text(row)) };
   return { name, text };
@@ -40,15 +40,15 @@ export function objectTable(id, namespace, selectors = {}, filter = '') {
   const state = rows(pathOf(id, namespace), selectors);
   const used = ['pods', 'nodes'].includes(id) && usage(id, namespace, selectors.labelSelector);
   return loaded(state, (items) => {
-    const names = (state.columns ?? []).filter((it) => !it.priority || route.query.wide || WANTED.includes(it.name)).map((it) => it.name);
+    const names = (state.columns ?? []).filter((it) => !it.priority || route.query.wide || DEFAULT_WIDE_COLUMNS.includes(it.name)).map((it) => it.name);
     const columns = names.map((name) => columnOf(id, name, names));
     if (kind.namespaced && !namespace) columns.splice(1, 0, { name: 'Namespace', text: (row) => row.metadata.namespace });
-    for (const [name, words] of used ? [['CPU', cores], ['Memory', bytes]] : []) {
+    for (const [name, format] of used ? [['CPU', cores], ['Memory', bytes]] : []) {
       const number = (row) => used.get(nameOf(row))?.[name.toLowerCase()] ?? -1;
-      columns.push({ name, number, text: (row) => (number(row) < 0 ? '' : words(number(row))) });
+      columns.push({ name, number, text: (row) => (number(row) < 0 ? '' : format(number(row))) });
     }
     return table({
-      name: kind.plural, items, columns, filter, stamp: used, none: `No ${kind.title} here`,
+      name: kind.plural, items, columns, filter, stamp: used, none: `No ${kind.title} found`,
       sort: 'Name', key: nameOf, href: (row) => linkTo(id, row.metadata),
     });
   });
@@ -56,7 +56,7 @@ export function objectTable(id, namespace, selectors = {}, filter = '') {
 
 export function list(kind) {
   const { ns, q } = route.query;
-  const [title, family] = Object.entries(FAMILIES).find(([, ids]) => ids.includes(kind.id)) ?? [kind.title];
+  const [title, family] = Object.entries(KIND_GROUPS).find(([, ids]) => ids.includes(kind.id)) ?? [kind.title];
   const number = rows(pathOf(kind.id, ns)).value?.length;
   return [
     heading(title, h('span.quiet.grow', number?.toLocaleString('en')), toggle('wide', 'All columns'), search('Filter by text or label')),

@@ -1,36 +1,36 @@
-// What views need lives as long as they ask for it: a watch, a poll or a shell ends with the first drawing that does not.
+// View state and render scheduling. A watch, poll or shell is stopped after the first render that does not use it.
 
-/** News from the cluster is drawn together, at most so often. */
-const GATHER_MS = 150;
+/** Minimum interval between renders caused by cluster updates. */
+const BATCH_INTERVAL_MS = 150;
 
-const held = new Map();
-let asked = new Set();
+const states = new Map();
+let usedKeys = new Set();
 let drawing;
 let frame = 0;
-let gathering = 0;
+let batchTimer = 0;
 
-/** The state under `key`; `start(state, signal)` fills it when it is new. */
+/** Returns the state for `key`. On first use, calls `start(state, signal)` to populate it. */
 export function use(key, start) {
-  asked.add(key);
-  if (!held.has(key)) {
-    const entry = { state: {}, ending: new AbortController() };
-    held.set(key, entry);
-    start?.(entry.state, entry.ending.signal);
+  usedKeys.add(key);
+  if (!states.has(key)) {
+    const entry = { state: {}, controller: new AbortController() };
+    states.set(key, entry);
+    start?.(entry.state, entry.controller.signal);
   }
-  return held.get(key).state;
+  return states.get(key).state;
 }
 
-/** Why something on the page is out of date, if it is. */
-export const outage = () => [...asked].map((key) => held.get(key).state.outage).find(Boolean);
+/** Returns the error that makes data on the page stale, if any. */
+export const outage = () => [...usedKeys].map((key) => states.get(key).state.outage).find(Boolean);
 
 function drawNow() {
   frame = 0;
-  asked = new Set();
+  usedKeys = new Set();
   drawing();
-  for (const [key, { ending }] of held) {
-    if (asked.has(key)) continue;
-    held.delete(key);
-    ending.abort();
+  for (const [key, { controller }] of states) {
+    if (usedKeys.has(key)) continue;
+    states.delete(key);
+    controller.abort();
   }
 }
 
@@ -39,10 +39,10 @@ export function redraw() {
 }
 
 export function redrawSoon() {
-  gathering ||= setTimeout(() => {
-    gathering = 0;
+  batchTimer ||= setTimeout(() => {
+    batchTimer = 0;
     redraw();
-  }, GATHER_MS);
+  }, BATCH_INTERVAL_MS);
 }
 
 export function assign(state, changes) {
@@ -55,7 +55,7 @@ export function drawBy(draw) {
   redraw();
 }
 
-/** Waits, and on until the page can be seen: a tab in the background asks for nothing. */
+/** Waits for `ms`, and then until the page is visible, so that background tabs send no requests. */
 export async function pause(ms) {
   await new Promise((resolve) => setTimeout(resolve, ms));
   while (document.hidden) await new Promise((resolve) => document.addEventListener('visibilitychange', resolve, { once: true }));

@@ -1,4 +1,4 @@
-// A container's log as it is written; after a break it goes on where it was.
+// Streams a container's log, and resumes from the last line after a disconnect.
 
 import { address, lines, send } from './api.js';
 import { h } from './dom.js';
@@ -7,11 +7,11 @@ import { pause, redrawSoon, use } from './live.js';
 import { empty, loaded, search, tailing, toggle } from './parts.js';
 import { chosenContainer } from './pod.js';
 import { route } from './route.js';
-import { persist } from './watch.js';
-import { having } from './words.js';
+import { repeatWithRetry } from './watch.js';
+import { containsAll } from './words.js';
 
 const MAX_LINES = 3000;
-const MAX_LETTERS = 16_384;
+const MAX_LINE_LENGTH = 16_384;
 const COLOURS = /\x1b\[[\d;]*[a-zA-Z]/g;
 
 function follow(path, query, state, signal) {
@@ -20,20 +20,20 @@ function follow(path, query, state, signal) {
   const take = (batch, known) => {
     for (const line of batch) {
       const [, time = last.time, rest] = /^(?:(\d{4}-\S+Z) )?(.*)$/s.exec(line);
-      // The server begins again at a whole second.
+      // The server resumes at a whole second, so skip lines that were already received.
       if (time < known.time || (time === known.time && known.lines-- > 0)) continue;
       Object.assign(last, { time, lines: time === last.time ? last.lines + 1 : 1 });
-      const text = rest.slice(0, MAX_LETTERS).replace(COLOURS, '');
+      const text = rest.slice(0, MAX_LINE_LENGTH).replace(COLOURS, '');
       state.value.push({ text, shown: h('', { key: number++ }, h('time', `${time.slice(0, 23)}Z `), text, '\n') });
     }
     state.value.splice(0, state.value.length - MAX_LINES);
     redrawSoon();
   };
-  persist(state, signal, query.follow ? 1000 : Infinity, async () => {
+  repeatWithRetry(state, signal, query.follow ? 1000 : Infinity, async () => {
     if (!state.value) Object.assign(last, { time: '', lines: 0 });
     const known = { ...last };
     const sinceTime = known.time && `${known.time.slice(0, 19)}Z`;
-    // A tab in the background gives its connection to others.
+    // A background tab releases its connection for other tabs.
     const leaving = new AbortController();
     const either = AbortSignal.any([signal, leaving.signal]);
     if (query.follow) document.addEventListener('visibilitychange', () => leaving.abort(), { signal: either });
@@ -41,7 +41,7 @@ function follow(path, query, state, signal) {
       const response = await send(address(path, { ...query, sinceTime, timestamps: true, tailLines: MAX_LINES }), { signal: either, accept: '*/*' });
       Object.assign(state, { value: state.value ?? [], outage: null });
       take([], known);
-      for await (const batch of lines(response, MAX_LETTERS)) take(batch, known);
+      for await (const batch of lines(response, MAX_LINE_LENGTH)) take(batch, known);
     } catch (error) {
       if (!either.aborted) throw error;
     } finally {
@@ -63,12 +63,12 @@ export function logs(pod) {
   const query = { container: container.name, previous, follow: !previous && !!container.state.running };
   const state = use(address(`log ${uid} ${container.restartCount} ${container.containerID}`, query), (state, signal) =>
     follow(pathOf('pods', namespace, name, 'log'), query, state, signal));
-  const fits = having(q);
+  const fits = containsAll(q);
   return [
-    h('.tools', chooser, toggle('times', 'Times'), (previous || container.restartCount > 0) && toggle('previous', 'Before its last restart'),
+    h('.tools', chooser, toggle('times', 'Timestamps'), (previous || container.restartCount > 0) && toggle('previous', 'Previous container'),
       h('.grow'), search('Filter lines'), h('button.button', { onclick: () => save(name, state.value ?? []) }, 'Save')),
     h('.card.fill', loaded(state, (all) => (all.length
       ? h('pre.text', { class: times && 'timed', tabindex: 0, ...tailing(state) }, all.filter((it) => fits(it.text)).map((it) => it.shown))
-      : empty('It has written nothing')))),
+      : empty('No log output')))),
   ];
 }

@@ -1,4 +1,4 @@
-// The page's beginning. Views are functions from the address (route.js) and from what they follow (watch.js) to elements (dom.js).
+// Entry point. Views are functions from the URL (route.js) and watched data (watch.js) to elements (dom.js).
 
 import { session } from './api.js';
 import { draw } from './dom.js';
@@ -8,22 +8,23 @@ import { drawBy, redraw } from './live.js';
 import { readRoute } from './route.js';
 import { enter, signIn } from './signin.js';
 
-/** Ages go on while nothing happens. */
+/** Render interval that keeps ages current when nothing else changes. */
 const TICK_MS = 1000;
 
-function arrive() {
+function onNavigate() {
   const [, token] = /^#token=(.*)/.exec(location.hash) ?? [];
   if (token) history.replaceState(null, '', '#/');
-  // Only the link of `trireme dashboard` signs in: one to a server could make a user somebody else unawares.
+  // Accept a token only in the local link printed by `trireme dashboard`. A link to a server could otherwise sign
+  // the user in to another account without their knowledge.
   if (token && location.protocol === 'http:') enter(token);
   readRoute();
 }
 
-addEventListener('hashchange', arrive);
+addEventListener('hashchange', onNavigate);
 addEventListener('keydown', pressed);
 addEventListener('resize', redraw);
 setInterval(redraw, TICK_MS);
-arrive();
+onNavigate();
 drawBy(() => {
   document.documentElement.style.colorScheme = localStorage.getItem('theme') ?? '';
   draw(document.getElementById('page'), session.user ? frame() : signIn());

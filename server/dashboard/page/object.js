@@ -1,4 +1,4 @@
-// One object of any kind: what it is, how it is, its pods and its events.
+// Detail view for an object of any kind: summary, conditions, pods and events.
 
 import { actions } from './actions.js';
 import { h } from './dom.js';
@@ -9,7 +9,7 @@ import { objectTable } from './list.js';
 import { use } from './live.js';
 import { logs } from './logs.js';
 import { badge, card, empty, facts, heading, loaded, tabs } from './parts.js';
-import { containers, hindrance } from './pod.js';
+import { containers, podDiagnostics } from './pod.js';
 import { link, route } from './route.js';
 import { shell } from './shell.js';
 import { may, objects, once, poll } from './watch.js';
@@ -18,16 +18,16 @@ import { age, bytes, quantity } from './words.js';
 const chips = (texts = []) => texts.map((text) => h('span.chip', text));
 const pairs = (map) => Object.entries(map ?? {}).map((pair) => pair.join('='));
 
-const PARTICULARS = {
+const DETAILS_BY_KIND = {
   pods: ({ spec, status }) => ({
     Phase: status.phase,
     Node: spec.nodeName && h('a', { href: linkTo('nodes', { name: spec.nodeName }) }, spec.nodeName),
     Address: status.podIPs?.map((it) => it.ip).join(', '),
-    Account: spec.serviceAccountName,
+    'Service account': spec.serviceAccountName,
   }),
   nodes: ({ spec, status: { addresses, allocatable, nodeInfo } }) => ({
     Addresses: addresses?.map((it) => it.address).join(', '),
-    Room: allocatable && `${quantity(allocatable.cpu)} cores, ${bytes(quantity(allocatable.memory))}, ${allocatable.pods} pods`,
+    Allocatable: allocatable && `${quantity(allocatable.cpu)} cores, ${bytes(quantity(allocatable.memory))}, ${allocatable.pods} pods`,
     System: nodeInfo && `${nodeInfo.osImage}, ${nodeInfo.kernelVersion}`,
     Taints: chips(spec.taints?.map((it) => `${it.key}:${it.effect}`)),
   }),
@@ -40,13 +40,13 @@ const PARTICULARS = {
 
 const isWorkload = (kind) => ['apps', 'batch'].includes(kind.group);
 
-const ofWorkload = ({ spec, status }) => ({
+const workloadDetails = ({ spec, status }) => ({
   Ready: spec.replicas >= 0 && `${status.readyReplicas ?? 0} of ${spec.replicas}`,
   Schedule: spec.schedule,
   Images: chips(spec.template?.spec.containers.map((it) => it.image)),
 });
 
-/** The selectors of an object's pods, if it has any. */
+/** Returns the selectors for an object's pods, if it has any. */
 function podsOf(kind, { metadata, spec }) {
   if (kind.id === 'nodes') return { fieldSelector: `spec.nodeName=${metadata.name}` };
   const selector = kind.id === 'services' ? { matchLabels: spec.selector } : isWorkload(kind) && spec.selector;
@@ -62,13 +62,13 @@ function summary(object, kind) {
   const condition = (it) =>
     h('.line', badge(toneOfCondition(it), `${it.type}: ${it.status}`), h('span.grow.quiet', it.message || it.reason), h('span.quiet', age(it.lastTransitionTime)));
   return [
-    kind.id === 'pods' && hindrance(object),
+    kind.id === 'pods' && podDiagnostics(object),
     h('.pair',
       card(kind.name, facts({
         Age: age(creationTimestamp),
-        Deleted: deletionTimestamp && badge('wait', finalizers?.length ? `waits for ${finalizers.join(', ')}` : 'ending'),
+        Deletion: deletionTimestamp && badge('wait', finalizers?.length ? `waiting for ${finalizers.join(', ')}` : 'terminating'),
         Owner: ownerReferences?.map((it) => h('a', { href: linkToReference({ ...it, namespace }) }, `${it.kind} ${it.name} `)),
-        ...(isWorkload(kind) ? ofWorkload(object) : PARTICULARS[kind.id]?.(object)),
+        ...(isWorkload(kind) ? workloadDetails(object) : DETAILS_BY_KIND[kind.id]?.(object)),
         Labels: chips(pairs(labels)),
       })),
       Array.isArray(conditions) && conditions.length > 0 && card('Conditions', conditions.map(condition))),
@@ -93,14 +93,17 @@ function manifest({ metadata: { namespace, name, resourceVersion } }, kind) {
   return h('.card.fill', loaded(shown.value ? shown : newest, (text) => text));
 }
 
-/** Follows one object; who may get it and not list it asks again. Its value is null where there is none. */
-function follow(kind, namespace, name) {
+/**
+ * Watches one object, or polls it if the user may get but not list it. The value is null if the object does not
+ * exist.
+ */
+function watchObject(kind, namespace, name) {
   const listed = objects(pathOf(kind.id, namespace), { fieldSelector: `metadata.name=${name}` });
   return listed.error ? poll(pathOf(kind.id, namespace, name), 3000) : { value: listed.value && (listed.value[0] ?? null) };
 }
 
 export function object(kind, namespace, name) {
-  const state = follow(kind, namespace, name);
+  const state = watchObject(kind, namespace, name);
   const found = state.value && { kind: kind.name, spec: {}, status: {}, ...state.value };
   const isPod = kind.id === 'pods';
   const offers = (verb, subresource) => isPod && may(verb, kind, { namespace, name, subresource }) !== false;
@@ -111,6 +114,6 @@ export function object(kind, namespace, name) {
     h('.crumbs', h('a', { href: link([kind.id]) }, kind.title), namespace && [' / ', h('a', { href: link([kind.id], { ns: namespace }) }, namespace)]),
     heading(name, h('.grow'), tapped && h('a.button', { href: link(['requests'], { ns: namespace, ...tapped }) }, 'Requests'), found && actions(found, kind)),
     tabs(views.map(([title]) => [title, link(route.parts, { tab: title.toLowerCase(), container: route.query.container }), title === current])),
-    loaded(state, () => (found ? view(found, kind) : empty(`There is no ${kind.name} ${name}`, h('p', 'It is shown as soon as there is one.')))),
+    loaded(state, () => (found ? view(found, kind) : empty(`${kind.name} ${name} not found`, h('p', 'It will appear here when it is created.')))),
   ];
 }

@@ -1,63 +1,63 @@
-// The first look: is all well, and if not, what is not.
+// Overview page: cluster health and current problems.
 
 import { h } from './dom.js';
 import { eventTable, eventsIn } from './events.js';
 import { total, trafficOf } from './figures.js';
-import { isUnwell, toneOfFailures, toneOfRow } from './health.js';
+import { isUnhealthy, toneOfFailures, toneOfRow } from './health.js';
 import { linkTo, pathOf } from './kinds.js';
 import { badge, card, empty, heading, loaded, meter } from './parts.js';
 import { link, route } from './route.js';
 import { quorum, serverHealth } from './servers.js';
 import { nameOf, usage } from './usage.js';
 import { objects, rows } from './watch.js';
-import { age, bytes, cores, count, duration, percent, quantity, rate, sum } from './words.js';
+import { age, bytes, cores, count, duration, percent, quantity, rate, sum } from './format.js';
 
-const MAX_UNWELL = 8;
+const MAX_UNHEALTHY = 8;
 const MAX_NODES = 8;
 const MAX_DOTS = 120;
 
 const isReady = (node) => node.status?.conditions?.some((it) => it.type === 'Ready' && it.status === 'True') ?? false;
 
-/** Left out for who may not see it. */
+/** Renders a summary tile, or nothing if the user may not read its data. */
 function tile(title, view, state, describe) {
   if (state.error) return null;
   const [figure, tone, remark] = state.value ? describe(state.value) : ['–', 'idle', 'Loading…'];
   return h('a.card.tile', { href: link([view]) }, h('span.quiet', title), h('strong', figure), badge(tone, remark));
 }
 
-function share(all, isWell, otherwise) {
-  const well = all.filter(isWell).length;
+function share(all, isHealthy, otherwise) {
+  const healthy = all.filter(isHealthy).length;
   if (!all.length) return [0, 'idle', 'None'];
-  return [`${well} / ${all.length}`, ...(well < all.length ? ['wait', `${all.length - well} ${otherwise}`] : ['good', 'All are well'])];
+  return [`${healthy} / ${all.length}`, ...(healthy < all.length ? ['wait', `${all.length - healthy} ${otherwise}`] : ['good', 'All healthy'])];
 }
 
 function requests({ found }) {
   const all = total(found.rows.filter((row) => !row.tcp));
   if (!found.seconds || !all.rate) return ['–', 'idle', found.seconds ? 'No requests' : 'Measuring…'];
-  return [rate(all.rate), toneOfFailures(all.failures), `${percent(all.failures)} fail · p95 ${duration(all.p95)}`];
+  return [rate(all.rate), toneOfFailures(all.failures), `${percent(all.failures)} errors · p95 ${duration(all.p95)}`];
 }
 
-function unwell(pods) {
-  const all = pods.filter(isUnwell).sort((a, b) => (toneOfRow(b) === 'bad') - (toneOfRow(a) === 'bad'));
-  if (!all.length) return empty('No pod waits or fails');
+function unhealthyPods(pods) {
+  const all = pods.filter(isUnhealthy).sort((a, b) => (toneOfRow(b) === 'bad') - (toneOfRow(a) === 'bad'));
+  if (!all.length) return empty('No pending or failing pods');
   const line = (pod) =>
     h('a.line', { href: linkTo('pods', pod.metadata) },
       h('span.grow', h('span.quiet', `${pod.metadata.namespace} / `), pod.metadata.name),
       badge(toneOfRow(pod), pod.cells.Status === 'Running' ? `${pod.cells.Ready} ready` : pod.cells.Status),
       h('span.quiet', age(pod.metadata.creationTimestamp)));
-  return [all.slice(0, MAX_UNWELL).map(line), more(all.length - MAX_UNWELL, link(['pods'], { 'sort-pods': 'Status' }))];
+  return [all.slice(0, MAX_UNHEALTHY).map(line), more(all.length - MAX_UNHEALTHY, link(['pods'], { 'sort-pods': 'Status' }))];
 }
 
 const more = (number, href) => number > 0 && h('a.line.quiet', { href }, `and ${number.toLocaleString('en')} more`);
 
-function machines(nodes, pods) {
+function nodeList(nodes, pods) {
   const used = usage('nodes');
   const podsOn = Map.groupBy(pods, (pod) => pod.cells.Node);
   const line = (node) => {
     const own = podsOn.get(node.metadata.name) ?? [];
-    const gauge = (label, words) => {
+    const gauge = (label, format) => {
       const [now, most] = [used?.get(nameOf(node)), node.status?.allocatable].map((it) => it?.[label.toLowerCase()]);
-      return now >= 0 && h('span.gauge', `${label} ${words(now)}`, meter(now / quantity(most)));
+      return now >= 0 && h('span.gauge', `${label} ${format(now)}`, meter(now / quantity(most)));
     };
     const dot = (pod) => h('a', { class: toneOfRow(pod), href: linkTo('pods', pod.metadata), tabindex: -1, title: `${nameOf(pod)}: ${pod.cells.Status}` });
     return h('.line.machine',
@@ -69,12 +69,12 @@ function machines(nodes, pods) {
   return nodes.length ? [shown.map(line), more(nodes.length - MAX_NODES, link(['nodes']))] : empty('No node has joined');
 }
 
-/** Without those that a pod has got over while it began. */
+/** Lists warning events, except scheduling and startup probe failures of pods that have since become healthy. */
 function warnings(namespace, pods) {
   const state = eventsIn(namespace, 'type=Warning');
-  const begun = new Set(pods.filter((it) => !isUnwell(it)).map((it) => it.metadata.uid));
-  const isOver = (it) => begun.has(it.involvedObject.uid) && (it.reason === 'FailedScheduling' || it.message?.startsWith('Startup probe'));
-  return eventTable({ ...state, value: state.value?.filter((it) => !isOver(it)) }, { none: 'No warnings' });
+  const started = new Set(pods.filter((it) => !isUnhealthy(it)).map((it) => it.metadata.uid));
+  const isResolved = (it) => started.has(it.involvedObject.uid) && (it.reason === 'FailedScheduling' || it.message?.startsWith('Startup probe'));
+  return eventTable({ ...state, value: state.value?.filter((it) => !isResolved(it)) }, { none: 'No warnings' });
 }
 
 export function overview() {
@@ -85,9 +85,9 @@ export function overview() {
     h('.tiles',
       tile('Servers', 'servers', serverHealth(), (all) => [`${sum(all, (it) => +it.healthy)} / ${all.length}`, ...quorum(all)]),
       tile('Nodes', 'nodes', nodes, (all) => share(all, isReady, 'not ready')),
-      tile('Pods', 'pods', pods, (all) => share(all, (it) => !isUnwell(it), 'waiting or failing')),
-      tile('Requests in the mesh', 'traffic', trafficOf(ns), requests)),
-    h('.pair', card('Needs a look', loaded(pods, unwell)), !nodes.error && card('Nodes', loaded(nodes, (all) => machines(all, pods.value ?? [])))),
+      tile('Pods', 'pods', pods, (all) => share(all, (it) => !isUnhealthy(it), 'pending or failing')),
+      tile('Mesh requests', 'traffic', trafficOf(ns), requests)),
+    h('.pair', card('Needs attention', loaded(pods, unhealthyPods)), !nodes.error && card('Nodes', loaded(nodes, (all) => nodeList(all, pods.value ?? [])))),
     card('Warnings', warnings(ns, pods.value ?? [])),
   ];
 }

@@ -1,4 +1,4 @@
-// Going anywhere by typing: to a view, a kind, a namespace, an object or a trace.
+// Command palette: jumps to a view, kind, namespace, object or trace.
 
 import { address } from './api.js';
 import { h } from './dom.js';
@@ -8,7 +8,7 @@ import { dialog } from './parts.js';
 import { go, link, route } from './route.js';
 import { ENTRIES } from './views.js';
 import { once } from './watch.js';
-import { having } from './words.js';
+import { containsAll } from './words.js';
 
 const METADATA = 'application/json;as=PartialObjectMetadataList;v=v1;g=meta.k8s.io';
 const SEARCHED = ['namespaces', 'deployments.apps', 'statefulsets.apps', 'daemonsets.apps', 'services', 'nodes', 'pods'];
@@ -19,7 +19,7 @@ const state = { open: false };
 
 export const openPalette = () => assign(state, { open: true, text: '', at: 0 });
 
-function places() {
+function destinations() {
   const named = (id) => (once(address(pathOf(id, route.query.ns), { limit: MAX_OF_KIND }), { accept: METADATA }).value?.items ?? []).map(({ metadata }) => ({
     name: metadata.name,
     remark: [kinds.get(id).name, metadata.namespace].filter(Boolean).join(' in '),
@@ -36,11 +36,11 @@ function places() {
 export function palette() {
   if (!state.open) return null;
   const matches = (all) => {
-    const fits = having(state.text);
+    const fits = containsAll(state.text);
     const begins = (it) => it.name.toLowerCase().startsWith(state.text.toLowerCase());
     return all.filter((it) => fits(`${it.name} ${it.remark}`)).sort((a, b) => begins(b) - begins(a)).slice(0, MAX_SHOWN);
   };
-  const all = places();
+  const all = destinations();
   const close = () => assign(state, { open: false });
   const onkeydown = (event) => {
     const found = matches(all);
@@ -51,7 +51,7 @@ export function palette() {
     if (!state.open) go(found[state.at].href());
   };
   return dialog('Go to', close, h('.palette',
-    h('input', { placeholder: 'A view, a kind, a name or a trace’s id', 'aria-label': 'Go to', onkeydown, oninput: ({ target }) => assign(state, { text: target.value.trim(), at: 0 }) }),
+    h('input', { placeholder: 'Search for a view, kind, name or trace ID', 'aria-label': 'Go to', onkeydown, oninput: ({ target }) => assign(state, { text: target.value.trim(), at: 0 }) }),
     matches(all).map((it, at) => h('a.line', { href: it.href(), onclick: close, 'aria-current': at === state.at }, h('span.grow', it.name), h('span.quiet', it.remark))),
     h('.line.quiet', h('kbd', '/'), 'filter', h('kbd', 'j'), h('kbd', 'k'), 'rows', h('kbd', 'Enter'), 'open', h('kbd', 'n'), 'namespace')));
 }

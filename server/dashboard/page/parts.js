@@ -1,4 +1,4 @@
-// Small pieces that all views are made of. A tone is `good`, `wait`, `bad` or `idle`.
+// UI components shared by all views. A tone is `good`, `wait`, `bad` or `idle`.
 
 import { h } from './dom.js';
 import { use } from './live.js';
@@ -26,22 +26,22 @@ export const tabs = (all) =>
 export const meter = (share, tone = share > 0.9 ? 'bad' : '') =>
   h('span.meter', { class: tone }, h('span', { style: `width: ${Math.min(100, share * 100) || 0}%` }));
 
-/** What `show` makes of a state's value, or why there is none. */
+/** Renders a state's value with `show`, or else a loading indicator or the error. */
 export function loaded(state, show) {
   if (state.value !== undefined) return show(state.value);
   if (!state.error) return h('.empty.loading', 'Loading…');
-  const title = { 403: 'You may not see this', 404: 'Not found' }[state.error.code] ?? 'The server refused';
+  const title = { 403: 'Access denied', 404: 'Not found' }[state.error.code] ?? 'Request rejected';
   return empty(title, h('p', state.error.message));
 }
 
-/** Filters what is here already, with every key. */
+/** Client-side filter that is applied on every keystroke. */
 export const search = (label) =>
   h('input', {
     type: 'search', placeholder: `${label}  ( / )`, 'aria-label': label, value: route.query.q ?? '',
     oninput: ({ target }) => refine({ q: target.value }),
   });
 
-/** A parameter that the server is asked with: it counts when it is entered. */
+/** Input for a server-side query parameter. It is applied when the user commits the value. */
 export function field(name, label, attributes) {
   const typed = use(`field ${name} ${route.query[name]}`);
   return h('input', {
@@ -64,14 +64,14 @@ export const dialog = (label, onclose, ...content) =>
     onmousedown: ({ target }) => void target.close?.(),
   }, content);
 
-/** Attributes of what stays scrolled to its end, unless the user has left that. */
+/** Returns attributes that keep an element scrolled to the bottom until the user scrolls up. */
 export const tailing = (state) => ({
   onscroll: ({ target }) => void (state.away = target.scrollHeight - target.scrollTop - target.clientHeight > 30),
   drawn: (element) => state.away || element.scrollTo(element.scrollLeft, element.scrollHeight),
 });
 
-/** Names the servers whose part an answer about the mesh lacks. */
-export function gaps({ missing = {} } = {}) {
+/** Renders a warning that lists the servers whose mesh data is missing from a response. */
+export function missingServersNotice({ missing = {} } = {}) {
   const all = Object.entries(missing).map(([server, why]) => `${server} (${why})`);
-  return all.length > 0 && notice('wait', `Without what proxies have told ${all.join(', ')}.`);
+  return all.length > 0 && notice('wait', `Missing data from proxies connected to ${all.join(', ')}.`);
 }

@@ -1,4 +1,4 @@
-// A pod's containers, and why it does not run.
+// Pod details: containers, and diagnostics for a pod that is not running.
 
 import { h } from './dom.js';
 import { eventsOf, timeOf } from './events.js';
@@ -6,12 +6,12 @@ import { toneOfWord } from './health.js';
 import { badge, card, choice, notice } from './parts.js';
 import { linkHere, refine, route } from './route.js';
 import { table } from './table.js';
-import { poll, question } from './watch.js';
+import { poll, dashboardApi } from './watch.js';
 import { count } from './words.js';
 
 const MAX_REASONS = 8;
 const MAX_NAMES = 3;
-/** An explanation reads the whole cluster. */
+/** Poll interval for scheduling explanations. It is long because each one reads the whole cluster. */
 const EXPLAIN_MS = 60_000;
 
 function containersOf({ spec, status }) {
@@ -20,7 +20,7 @@ function containersOf({ spec, status }) {
   return all.map((it) => ({ state: {}, ...statuses.find((status) => status?.name === it.name), ...it }));
 }
 
-/** The container that the address names, else the one that kubectl takes; and a way to choose another. */
+/** Returns the container selected in the URL (or kubectl's default container) and a container selector. */
 export function chosenContainer(pod) {
   const all = containersOf(pod);
   const name = route.query.container ?? pod.metadata.annotations?.['kubectl.kubernetes.io/default-container'];
@@ -43,34 +43,34 @@ export function containers(pod) {
   return card('Containers', table({ name: 'containers', items: containersOf(pod), columns, href, key: (it) => it.name }));
 }
 
-/** What each node has against it, for who may know; others have the scheduler's summary. */
+/** Explains why each node was rejected. Users without permission for that see only the scheduler's summary. */
 function placement({ metadata: { namespace, name } }, message) {
-  const { nodes = [], help = [] } = poll(question('placement', { namespace, pod: name }), EXPLAIN_MS, { key: message }).value ?? {};
-  const faults = (node) => node.reasons.map((it) => [it.reason.replace('node(s) ', ''), it.detail].filter(Boolean).join(': ')).join('; ');
-  const groups = [...Map.groupBy(nodes.filter(faults), faults)];
+  const { nodes = [], help = [] } = poll(dashboardApi('placement', { namespace, pod: name }), EXPLAIN_MS, { key: message }).value ?? {};
+  const rejectionReasons = (node) => node.reasons.map((it) => [it.reason.replace('node(s) ', ''), it.detail].filter(Boolean).join(': ')).join('; ');
+  const groups = [...Map.groupBy(nodes.filter(rejectionReasons), rejectionReasons)];
   const names = (all) => (all.length > MAX_NAMES ? count(all.length, 'node') : all.map((it) => it.node).join(', '));
   return [
-    h('p', message ?? 'No scheduler has looked at it yet.'),
-    groups.slice(0, MAX_REASONS).map(([said, all]) => h('p', h('span.chip', names(all)), said)),
+    h('p', message ?? 'No scheduler has processed this pod yet.'),
+    groups.slice(0, MAX_REASONS).map(([text, all]) => h('p', h('span.chip', names(all)), text)),
     groups.length > MAX_REASONS && h('p', 'All nodes: ', h('code', `trireme explain pod/${name} -n ${namespace}`)),
-    help.length > 0 && h('p', h('strong', 'What would help: '), help.join('; ')),
+    help.length > 0 && h('p', h('strong', 'Suggestions: '), help.join('; ')),
   ];
 }
 
-function trouble({ name, state: { waiting, terminated }, lastState }) {
+function containerProblem({ name, state: { waiting, terminated }, lastState }) {
   const ended = terminated ?? lastState?.terminated;
   if (waiting ? waiting.reason === 'PodInitializing' : !terminated?.exitCode) return null;
   return h('p', h('span.chip', name), waiting && `${[waiting.reason, waiting.message].filter(Boolean).join(': ')}. `,
-    ended && [`It ended with code ${ended.exitCode} (${ended.reason}). `, h('a', { href: linkHere({ tab: 'logs', container: name }) }, 'Its last words')]);
+    ended && [`Exited with code ${ended.exitCode} (${ended.reason}). `, h('a', { href: linkHere({ tab: 'logs', container: name }) }, 'View logs')]);
 }
 
-export function hindrance(pod) {
+export function podDiagnostics(pod) {
   const { phase, message, conditions = [] } = pod.status;
   const condition = (type) => conditions.find((it) => it.type === type);
   if (phase === 'Succeeded' || condition('Ready')?.status === 'True' || pod.metadata.deletionTimestamp) return null;
-  if (!pod.spec.nodeName) return notice('wait', h('strong', 'Why it has no node'), placement(pod, condition('PodScheduled')?.message));
+  if (!pod.spec.nodeName) return notice('wait', h('strong', 'Pod is not scheduled'), placement(pod, condition('PodScheduled')?.message));
   const warnings = (eventsOf(pod).value ?? []).filter((it) => it.type === 'Warning' && it.reason !== 'FailedScheduling');
   const [last] = warnings.sort((a, b) => timeOf(b) - timeOf(a));
-  return notice(phase === 'Failed' ? 'bad' : 'wait', h('strong', phase === 'Failed' ? 'Why it has failed' : 'Why it is not ready'),
-    h('p', message ?? condition('Ready')?.message), containersOf(pod).map(trouble), last && h('p', h('span.chip', last.reason), last.message));
+  return notice(phase === 'Failed' ? 'bad' : 'wait', h('strong', phase === 'Failed' ? 'Pod failed' : 'Pod is not ready'),
+    h('p', message ?? condition('Ready')?.message), containersOf(pod).map(containerProblem), last && h('p', h('span.chip', last.reason), last.message));
 }

@@ -1,4 +1,4 @@
-// All that says what is shown stands in the address, `#/pods/shop/web-0?tab=logs`, so that it can be passed on.
+// Routing. All view state is in the URL, such as `#/pods/shop/web-0?tab=logs`, so that links can be shared.
 
 import { address } from './api.js';
 import { redraw } from './live.js';
@@ -15,13 +15,13 @@ function decoded(part) {
 
 export function readRoute() {
   const [path, query] = location.hash.slice(1).split('?');
-  // Parts become parts of the API's paths, which dots would lead out of.
+  // These segments are used in API paths, so drop dot segments to prevent path traversal.
   route.parts = path.split('/').map(decoded).filter((part) => !/^\.*$/.test(part));
   route.query = Object.fromEntries(new URLSearchParams(query));
   redraw();
 }
 
-/** A link that stays in the chosen namespace. */
+/** Builds a link that keeps the selected namespace. */
 export const link = (parts, query) =>
   address(`#/${parts.filter(Boolean).map(encodeURIComponent).join('/')}`, { ns: route.query.ns, ...query });
 
@@ -31,7 +31,7 @@ export function go(target) {
   location.hash = target;
 }
 
-/** Changes the view without a step in the browser's history. */
+/** Updates query parameters without adding a browser history entry. */
 export function refine(changes) {
   history.replaceState(null, '', linkHere(changes));
   readRoute();

@@ -1,16 +1,17 @@
-// A terminal's screen: as much of ECMA-48 and xterm as shells, editors and pagers use. Every character takes one cell.
+// Terminal emulator for the subset of ECMA-48 and xterm that shells, editors and pagers use. Every character
+// occupies one cell.
 
 const MAX_HISTORY = 1000;
-/** What is longer, and has not ended, is no control sequence. */
+/** An unterminated sequence longer than this is not treated as a control sequence. */
 const MAX_SEQUENCE = 4096;
 const TOKEN = /\x1b\[([<-?]?)([\d;:]*)[ -/]*([@-~])|\x1b[\]P_^][^\x07\x1b]*(?:\x07|\x1b\\)|\x1b[ -/]+[0-~]|\x1b([^[\]P_^ -/])|([^\x1b])/uy;
 const UNFINISHED = /^\x1b(\[[ -?]*|[\]P_^][^\x07\x1b]*\x1b?|[ -/]*)$/;
 const BASIC = '1c2330 f2777a 7ccf8f e6c069 6ea8fe d49be8 63cdd6 cfd6e1 6b7689 ff9a9c 9fe6ae f7da8f 9cc3ff e7bdf5 92e5ec ffffff'.split(' ');
 const PLAIN = {};
 const BLANK = [' ', PLAIN];
-const MANNERS = {
+const SGR_ATTRIBUTES = {
   1: { bold: true }, 4: { underlined: true }, 7: { inverse: true }, 22: { bold: false }, 24: { underlined: false },
-  27: { inverse: false }, 39: { ink: null }, 49: { paper: null },
+  27: { inverse: false }, 39: { foreground: null }, 49: { background: null },
 };
 
 const clamp = (value, least, most) => Math.max(least, Math.min(most, value));
@@ -25,9 +26,9 @@ function restyled(style, codes) {
   while (codes.length) {
     const code = codes.shift();
     const [tens, ones] = [Math.floor(code / 10), code % 10];
-    const part = { 3: 'ink', 4: 'paper', 9: 'ink', 10: 'paper' }[tens];
+    const part = { 3: 'foreground', 4: 'background', 9: 'foreground', 10: 'background' }[tens];
     if (code === 0) style = PLAIN;
-    else if (MANNERS[code] || !part) style = { ...style, ...MANNERS[code] };
+    else if (SGR_ATTRIBUTES[code] || !part) style = { ...style, ...SGR_ATTRIBUTES[code] };
     else if (ones < 8) style = { ...style, [part]: colour(ones + (tens > 4 ? 8 : 0)) };
     else style = { ...style, [part]: codes.shift() === 5 ? colour(codes.shift()) : `rgb(${codes.splice(0, 3)})` };
   }
@@ -35,19 +36,19 @@ function restyled(style, codes) {
 }
 
 export class Screen {
-  /** Each a list of cells, `[character, style]`. */
+  /** Each line is a list of `[character, style]` cells. */
   lines = [];
   history = [];
   x = 0;
   y = 0;
   style = PLAIN;
-  /** xterm's private modes that are set: 1 changes the arrow keys, 25 shows the cursor, 2004 marks what is pasted. */
+  /** Active xterm private modes: 1 is application cursor keys, 25 shows the cursor, 2004 is bracketed paste. */
   modes = new Set([25]);
   #saved = {};
   #main = null;
   #rest = '';
 
-  /** `reply` takes what the terminal answers by itself. */
+  /** `reply` receives the terminal's automatic responses, such as cursor position reports. */
   constructor(reply) {
     this.reply = reply;
     this.resize(80, 24);
@@ -78,7 +79,7 @@ export class Screen {
     }
   }
 
-  #blanks = (length = this.width) => Array(length).fill(this.style.paper ? [' ', { paper: this.style.paper }] : BLANK);
+  #blanks = (length = this.width) => Array(length).fill(this.style.background ? [' ', { background: this.style.background }] : BLANK);
 
   #move(x, y) {
     [this.x, this.y] = [clamp(x, 0, this.width - 1), clamp(y, 0, this.height - 1)];
@@ -88,7 +89,7 @@ export class Screen {
     if (!this.#main && this.history.push(line) > MAX_HISTORY) this.history.shift();
   }
 
-  /** Moves the lines from `top` to the region's end up, or down by a negative number. */
+  /** Scrolls the lines from `top` to the end of the scroll region up, or down if `by` is negative. */
   #scroll(top, by) {
     const [from, to] = by > 0 ? [top, this.bottom] : [this.bottom, top];
     for (let left = Math.min(Math.abs(by), this.bottom - top + 1); left > 0; left--) {

@@ -1,4 +1,4 @@
-// A shell in a container, over the WebSocket that `kubectl exec` has. A link alone starts nothing.
+// Container shell over the `kubectl exec` WebSocket protocol. Opening a link never starts a shell without a click.
 
 import { address, socket } from './api.js';
 import { h } from './dom.js';
@@ -12,7 +12,7 @@ const [INPUT, STATUS, SIZE] = [0, 3, 4];
 const COMMAND = ['sh', '-c', 'export TERM=xterm-256color; command -v bash >/dev/null && exec bash; exec sh'];
 const ARROWS = { ArrowUp: 'A', ArrowDown: 'B', ArrowRight: 'C', ArrowLeft: 'D', Home: 'H', End: 'F' };
 const KEYS = { Enter: '\r', Backspace: '\x7f', Tab: '\t', Escape: '\x1b', Delete: '\x1b[3~', PageUp: '\x1b[5~', PageDown: '\x1b[6~' };
-/** Around the text, with room for a scroll bar. */
+/** Margins around the text, including space for a scroll bar. */
 const MARGINS_PX = { across: 44, down: 24 };
 
 function open(state, path) {
@@ -22,23 +22,26 @@ function open(state, path) {
     if (connection.readyState === WebSocket.OPEN) connection.send(new TextEncoder().encode(String.fromCharCode(channel) + text));
   };
   const screen = new Screen((text) => send(INPUT, text));
-  let why = 'The server or the node refused, or cannot be reached.';
+  let closeReason = 'The server or node rejected the connection or is unreachable.';
   connection.onopen = () => {
-    why = 'The connection was lost.';
+    closeReason = 'The connection was lost.';
     assign(state, { size: null });
   };
   connection.onmessage = ({ data }) => {
     const bytes = new Uint8Array(data);
     if (bytes.length < 2) return;
-    if (bytes[0] === STATUS) why = JSON.parse(new TextDecoder().decode(bytes.subarray(1))).message ?? 'The shell has ended.';
+    if (bytes[0] === STATUS) closeReason = JSON.parse(new TextDecoder().decode(bytes.subarray(1))).message ?? 'The shell exited.';
     else screen.write(decoder.decode(bytes.subarray(1), { stream: true }));
     redraw();
   };
-  connection.onclose = () => assign(state, { connection: null, why });
-  assign(state, { connection, send, screen, why: null });
+  connection.onclose = () => assign(state, { connection: null, closeReason });
+  assign(state, { connection, send, screen, closeReason: null });
 }
 
-/** What a key sends; nothing for text, which comes as input, and for what stays the browser's. */
+/**
+ * Returns the sequence to send for a key. Returns nothing for text, which arrives as input events, and for browser
+ * shortcuts.
+ */
 function sequence({ key, ctrlKey, altKey, metaKey, shiftKey, isComposing }, screen) {
   if (metaKey || isComposing || (shiftKey && key === 'Tab') || (ctrlKey && (shiftKey || altKey || key === 'v'))) return null;
   if (ARROWS[key]) return (ctrlKey ? '\x1b[1;5' : screen.modes.has(1) ? '\x1bO' : '\x1b[') + ARROWS[key];
@@ -46,15 +49,15 @@ function sequence({ key, ctrlKey, altKey, metaKey, shiftKey, isComposing }, scre
   return altKey && /^[a-z.]$/.test(key) ? `\x1b${key}` : KEYS[key];
 }
 
-function span({ text, isCursor, style: { ink, paper, inverse, bold, underlined } }) {
-  const [front, back] = inverse ? [paper ?? 'var(--screen)', ink ?? 'var(--glow)'] : [ink, paper];
+function span({ text, isCursor, style: { foreground, background, inverse, bold, underlined } }) {
+  const [front, back] = inverse ? [background ?? 'var(--screen)', foreground ?? 'var(--glow)'] : [foreground, background];
   const style = [front && `color: ${front}`, back && `background: ${back}`, bold && 'font-weight: bold', underlined && 'text-decoration: underline'];
   return h('span', { class: isCursor && 'cursor', style: style.filter(Boolean).join(';') }, text);
 }
 
 function line(cells, cursor, key) {
   const runs = [];
-  const end = cells.findLastIndex(([text, style], x) => text !== ' ' || style.paper || style.inverse || x === cursor);
+  const end = cells.findLastIndex(([text, style], x) => text !== ' ' || style.background || style.inverse || x === cursor);
   cells.slice(0, end + 1).forEach(([text, style], x) => {
     const last = runs.at(-1);
     if (last?.style === style && x !== cursor && !last.isCursor) last.text += text;
@@ -116,9 +119,9 @@ export function shell(pod) {
   const runs = !!container.state.running;
   return [
     h('.tools', chooser, !state.connection && h('button.button.main', { disabled: !runs, onclick: () => open(state, path) }, 'Open a shell'),
-      h('span.quiet', state.connection ? 'Shift+Tab leaves the terminal.' : state.why)),
+      h('span.quiet', state.connection ? 'Shift+Tab leaves the terminal.' : state.closeReason)),
     state.screen ? terminal(state) : h('.card.fill', runs
-      ? empty(`Runs bash or sh in ${container.name}`, h('p', 'For an image that has neither, ', h('code', 'kubectl debug'), ' adds a container.'))
-      : empty(`${container.name} does not run`)),
+      ? empty(`Runs bash or sh in ${container.name}`, h('p', 'If the image has neither, use ', h('code', 'kubectl debug'), ' to add a debug container.'))
+      : empty(`${container.name} is not running`)),
   ];
 }

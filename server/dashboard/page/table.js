@@ -1,19 +1,19 @@
-// A table of any length: only the rows in sight are elements.
+// Virtualized table: only the visible rows are rendered.
 
 import { h } from './dom.js';
 import { assign, use } from './live.js';
 import { empty } from './parts.js';
 import { go, refine, route } from './route.js';
-import { having } from './words.js';
+import { containsAll } from './words.js';
 
-/** As the style sheet has it. */
+/** Must match the row height in the style sheet. */
 const ROW_PX = 34;
 const SPARE_ROWS = 8;
-const MAX_LETTERS = 52;
+const MAX_COLUMN_CHARS = 52;
 const { compare } = new Intl.Collator('en', { numeric: true });
 
 function arrange(items, columns, filter, sort) {
-  const fits = having(filter);
+  const fits = containsAll(filter);
   const labels = (item) => Object.entries(item.metadata?.labels ?? {}).map((pair) => pair.join('='));
   const kept = items.filter((item) => !filter || fits([...columns.map((it) => it.text(item)), ...labels(item)].join(' ')));
   const column = columns.find((it) => it.name === sort.replace(/^-/, '')) ?? columns[0];
@@ -22,22 +22,25 @@ function arrange(items, columns, filter, sort) {
   const widths = columns.map(({ name, text, show, wide }) => {
     if (wide) return 'minmax(22ch, 100fr)';
     const letters = items.reduce((most, item) => Math.max(most, String(text(item) ?? '').length), name.length + 1);
-    return `minmax(${Math.min(letters, MAX_LETTERS) * 0.84 + (show ? 5.5 : 4)}ch, 1fr)`;
+    return `minmax(${Math.min(letters, MAX_COLUMN_CHARS) * 0.84 + (show ? 5.5 : 4)}ch, 1fr)`;
   });
   return { kept, widths: widths.join(' ') };
 }
 
-/** A column has a `name` and an item's `text`; maybe a `number` to sort by, what to `show` instead, and be `wide`. */
-export function table({ name, items, columns, key, href, filter, sort: usual = '', stamp, none = `No ${name} here` }) {
+/**
+ * Renders a table. Each column has `name` and `text(item)`, and optionally `number(item)` for sorting, `show(item)`
+ * for custom rendering, and `wide`.
+ */
+export function table({ name, items, columns, key, href, filter, sort: defaultSort = '', stamp, none = `No ${name} found` }) {
   const state = use(`table ${name}`);
   const parameter = `sort-${name}`;
-  const sort = route.query[parameter] ?? usual;
+  const sort = route.query[parameter] ?? defaultSort;
   const inputs = [items, filter, sort, columns.length, stamp];
   if (!inputs.every((it, index) => it === state.inputs?.[index])) Object.assign(state, { inputs }, arrange(items, columns, filter, sort));
   const { kept, widths, top = 0 } = state;
-  if (!kept.length) return empty(items.length ? `Nothing has “${filter}”` : none);
-  const room = Math.ceil(innerHeight / ROW_PX) + 2 * SPARE_ROWS;
-  const first = Math.max(0, Math.min(Math.floor(top / ROW_PX) - SPARE_ROWS, kept.length - room));
+  if (!kept.length) return empty(items.length ? `No matches for “${filter}”` : none);
+  const maxRows = Math.ceil(innerHeight / ROW_PX) + 2 * SPARE_ROWS;
+  const first = Math.max(0, Math.min(Math.floor(top / ROW_PX) - SPARE_ROWS, kept.length - maxRows));
   const head = ({ name }) =>
     h('', { role: 'columnheader', 'aria-sort': { [name]: 'ascending', [`-${name}`]: 'descending' }[sort] },
       h('button', { onclick: () => refine({ [parameter]: sort === name ? `-${name}` : name }) }, name));
@@ -56,5 +59,5 @@ export function table({ name, items, columns, key, href, filter, sort: usual = '
     onscroll: ({ target }) => scrolled(target), drawn: scrolled,
   },
   h('.head', { role: 'row' }, columns.map(head)),
-  h('.rows', { role: 'rowgroup', style: `height: ${kept.length * ROW_PX}px; padding-top: ${first * ROW_PX}px` }, kept.slice(first, first + room).map(row)));
+  h('.rows', { role: 'rowgroup', style: `height: ${kept.length * ROW_PX}px; padding-top: ${first * ROW_PX}px` }, kept.slice(first, first + maxRows).map(row)));
 }

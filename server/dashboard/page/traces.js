@@ -1,13 +1,13 @@
-// Traces: the newest that fit a search, and one as a waterfall.
+// Trace search and the waterfall view of a single trace.
 
 import { h } from './dom.js';
 import { linkTo } from './kinds.js';
 import { assign, use } from './live.js';
-import { badge, card, empty, facts, field, gaps, heading, loaded, meter, notice, toggle } from './parts.js';
-import { answerOf, remarksOn, reporterOf } from './requests.js';
+import { badge, card, empty, facts, field, missingServersNotice, heading, loaded, meter, notice, toggle } from './parts.js';
+import { responseBadge, remarksOn, reporterOf } from './requests.js';
 import { link, linkHere, route } from './route.js';
 import { table } from './table.js';
-import { poll, question } from './watch.js';
+import { poll, dashboardApi } from './watch.js';
 import { clock, count, duration } from './words.js';
 
 const SAMPLING = `apiVersion: telemetry.istio.io/v1
@@ -15,7 +15,7 @@ kind: Telemetry
 metadata: {name: traces, namespace: istio-system}
 spec: {tracing: [{randomSamplingPercentage: 10}]}`;
 
-/** A trace with its spans in the order of their tree, each with its `depth`. */
+/** Builds a trace with its spans in depth-first order, each with its `depth`. */
 function traceOf(spans) {
   const ids = new Set(spans.map((it) => it.span));
   const children = Map.groupBy(spans, (it) => it.parent);
@@ -35,7 +35,7 @@ function traceOf(spans) {
 const titleOf = ({ method, authority, path }) => `${method} ${authority}${path}`;
 
 function found(spans) {
-  if (!spans.length) return empty('No traces', h('p', 'Requests are traced where a Telemetry object asks for it:'), h('code', SAMPLING));
+  if (!spans.length) return empty('No traces', h('p', 'Enable tracing with a Telemetry object:'), h('code', SAMPLING));
   const items = [...Map.groupBy(spans, (it) => it.trace).values()].map(traceOf);
   const longest = Math.max(...items.map((it) => it.length));
   const href = (it) => link(['traces', it.id]);
@@ -43,25 +43,25 @@ function found(spans) {
   const columns = [
     { name: 'Time', text: (it) => clock(it.start), number: (it) => it.start },
     { name: 'Request', text: (it) => titleOf(it.root), show: (it) => h('a', { href: href(it) }, titleOf(it.root)) },
-    { name: 'Through', wide: true, text: (it) => [...new Set(it.spans.map((span) => reporterOf(span).name))].join(' → ') },
-    { name: 'Answer', text: (it) => it.root.outcome, show: (it) => (it.failed && !it.root.failed ? badge('wait', it.root.outcome) : answerOf(it.root)) },
+    { name: 'Workloads', wide: true, text: (it) => [...new Set(it.spans.map((span) => reporterOf(span).name))].join(' → ') },
+    { name: 'Response', text: (it) => it.root.outcome, show: (it) => (it.failed && !it.root.failed ? badge('wait', it.root.outcome) : responseBadge(it.root)) },
     { name: 'Duration', text: took, number: (it) => it.length, show: (it) => h('span.gauge', took(it), meter(it.length / longest, '')) },
   ];
   return table({ name: 'traces', items, columns, href, sort: '-Time', key: (it) => it.id });
 }
 
-function searching() {
+function traceSearch() {
   const { ns, workload, path, failed, least_ms } = route.query;
-  const asked = question('traces', { namespace: ns, workload, path, failed, least_ms });
-  // Rows that moved could not be chosen, so the first that are found stay.
-  const kept = use(`kept ${asked}`);
-  if (!kept.state?.value?.found.length) kept.state = poll(asked, 2000, { key: kept.round });
+  const url = dashboardApi('traces', { namespace: ns, workload, path, failed, least_ms });
+  // Keep the first results until the user refreshes, because moving rows are hard to click.
+  const kept = use(`kept ${url}`);
+  if (!kept.state?.value?.found.length) kept.state = poll(url, 2000, { key: kept.round });
   return [
-    heading('Traces', h('.grow'), toggle('failed', 'With failures'), field('workload', 'Workload'), field('path', 'Path begins with'),
-      field('least_ms', 'At least ms', { type: 'number', min: 0 }),
+    heading('Traces', h('.grow'), toggle('failed', 'With failures'), field('workload', 'Workload'), field('path', 'Path prefix'),
+      field('least_ms', 'Min. duration (ms)', { type: 'number', min: 0 }),
       h('button.button', { onclick: () => assign(kept, { state: null, round: Date.now() }) }, 'Refresh')),
-    gaps(kept.state.value),
-    h('.card.fill', loaded(kept.state, (answer) => found(answer.found))),
+    missingServersNotice(kept.state.value),
+    h('.card.fill', loaded(kept.state, (response) => found(response.found))),
   ];
 }
 
@@ -69,35 +69,35 @@ function waterfall({ spans, start, length }) {
   const chosen = spans.find((it) => it.span === route.query.span) ?? spans.findLast((it) => it.failed) ?? spans[0];
   const bar = (span) =>
     h('a.span', { href: linkHere({ span: span.span }), 'aria-current': span === chosen },
-      h('span', { style: `padding-left: ${Math.min(span.depth, 12) * 14}px` }, reporterOf(span).name, h('span.quiet', span.inbound ? ' answers' : ` calls ${span.authority}`)),
+      h('span', { style: `padding-left: ${Math.min(span.depth, 12) * 14}px` }, reporterOf(span).name, h('span.quiet', span.inbound ? ' responds' : ` calls ${span.authority}`)),
       h('span.track', h('span', {
         class: span.failed ? 'bad' : span.inbound && 'good',
         style: `margin-left: ${((span.start_unix_us - start) / length) * 100}%; width: ${(span.duration_us / length) * 100}%`,
       })),
-      h('span.quiet', duration(span.duration_us / 1000)), h('span', answerOf(span)));
+      h('span.quiet', duration(span.duration_us / 1000)), h('span', responseBadge(span)));
   return [
-    spans.some((it) => !it.depth && it.parent) && notice('idle', 'Some spans are not here: they are an application’s own, of a namespace that is closed to you, or gone.'),
+    spans.some((it) => !it.depth && it.parent) && notice('idle', 'Some spans are missing. They were created by an application, belong to a namespace that you cannot access, or have been evicted.'),
     card(`${count(spans.length, 'span')} in ${duration(length / 1000)}`, spans.map(bar)),
     card(titleOf(chosen), facts({
       Pod: h('a', { href: linkTo('pods', { ...reporterOf(chosen), name: chosen.pod }, { tab: 'logs' }) }, chosen.pod),
-      [chosen.inbound ? 'From' : 'To']: `${(chosen.inbound ? chosen.source : chosen.destination).name} ${chosen.address}${chosen.mutual ? ', by mutual TLS' : ''}`,
+      [chosen.inbound ? 'From' : 'To']: `${(chosen.inbound ? chosen.source : chosen.destination).name} ${chosen.address}${chosen.mutual ? ' (mTLS)' : ''}`,
       Route: chosen.route + (chosen.subset && ` (${chosen.subset})`),
-      Began: clock(chosen.start_unix_us),
-      Answer: [answerOf(chosen), ' ', remarksOn(chosen)],
+      Started: clock(chosen.start_unix_us),
+      Response: [responseBadge(chosen), ' ', remarksOn(chosen)],
     })),
   ];
 }
 
 export function traces(id) {
-  if (!id) return searching();
-  const state = poll(question('trace', { id }), 3000);
-  // It stays on the page when the store has made room.
+  if (!id) return traceSearch();
+  const state = poll(dashboardApi('trace', { id }), 3000);
+  // Keep the trace on the page after the server evicts it.
   const kept = use(`trace ${id}`);
   if (state.value?.found.length > (kept.trace?.spans.length ?? 0)) kept.trace = traceOf(state.value.found);
   return [
     h('.crumbs', h('a', { href: link(['traces']) }, 'Traces'), ` / ${id}`),
     heading(kept.trace ? titleOf(kept.trace.root) : 'Trace'),
-    gaps(state.value),
-    loaded(state, () => (kept.trace ? waterfall(kept.trace) : empty('No span of this trace is here', h('p', 'Servers keep the newest, and show those of namespaces whose logs you may read.')))),
+    missingServersNotice(state.value),
+    loaded(state, () => (kept.trace ? waterfall(kept.trace) : empty('No spans found for this trace', h('p', 'Servers keep only recent spans, and show only those from namespaces whose logs you can read.')))),
   ];
 }

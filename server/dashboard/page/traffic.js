@@ -1,19 +1,19 @@
-// The mesh now: its graph with the figures of what is chosen there, or its routes as a table.
+// Live mesh traffic: a graph with metrics for the selected node, or a table of routes.
 
 import { h } from './dom.js';
-import { meaning, toneOfOutcome, total, trafficOf } from './figures.js';
-import { graphOf, picture, service, stations } from './graph.js';
+import { describeFlags, toneOfOutcome, total, trafficOf } from './figures.js';
+import { graphOf, renderGraph, service, pathNodes } from './graph.js';
 import { toneOfFailures } from './health.js';
 import { linkTo } from './kinds.js';
 import { use } from './live.js';
-import { badge, empty, facts, gaps, heading, loaded, meter, notice, search, toggle } from './parts.js';
+import { badge, empty, facts, missingServersNotice, heading, loaded, meter, notice, search, toggle } from './parts.js';
 import { link, linkHere, route } from './route.js';
 import { table } from './table.js';
-import { bytes, duration, having, percent, rate } from './words.js';
+import { bytes, duration, containsAll, percent, rate } from './format.js';
 
-/** More ways than this are no picture any more. */
+/** Maximum number of traffic paths in the graph. More would be unreadable. */
 const MAX_DRAWN = 120;
-/** Answers that the curve remembers: two minutes. */
+/** Number of samples in the rate chart: two minutes. */
 const MAX_POINTS = 120;
 
 const routeOf = (row) => (row.tcp ? 'TCP' : row.route || 'no route');
@@ -24,7 +24,7 @@ function curve(found, sums) {
   if (state.found !== found) Object.assign(state, { found, points: [...(state.points ?? [sums]), sums].slice(-MAX_POINTS) });
   const most = Math.max(...state.points.map((it) => it.rate)) * 1.2 || 1;
   const area = (of) => `M-1 2${state.points.map((it, x) => `L${x ? x / (state.points.length - 1) : -1} ${1 - of(it) / most}`).join('')}H2V2`;
-  return h('svg.curve', { viewBox: '0 0 1 1', preserveAspectRatio: 'none' }, h('title', 'Requests and failures since you look'),
+  return h('svg.curve', { viewBox: '0 0 1 1', preserveAspectRatio: 'none' }, h('title', 'Requests and failures since this view was opened'),
     h('path', { d: area((it) => it.rate) }), h('path.bad', { d: area((it) => it.rate * it.failures || -most) }));
 }
 
@@ -40,7 +40,7 @@ function splits(rows) {
 
 function panel(found, node, rows, ejected) {
   const sums = node?.total ?? total(rows);
-  const hosts = node ? ejected.filter((it) => stations(it.way).some(({ id }) => id === node.id)) : ejected;
+  const hosts = node ? ejected.filter((it) => pathNodes(it.way).some(({ id }) => id === node.id)) : ejected;
   const button = (text, href) => h('a.button', { href }, text);
   const own = { ns: node?.namespace, workload: node?.name };
   return h('aside.card.panel',
@@ -52,20 +52,20 @@ function panel(found, node, rows, ejected) {
       ...(sums.p50 && { Median: duration(sums.p50), 'p95, p99': `${duration(sums.p95)}, ${duration(sums.p99)}` }),
       Data: `${bytes(sums.bytesRate)}/s`,
     }),
-    sums.outcomes.length > 0 && h('h3', 'Answers'),
-    sums.outcomes.map(([outcome, share]) => portion([outcome, ' ', h('span.quiet', meaning(outcome))], share, toneOfOutcome(outcome))),
+    sums.outcomes.length > 0 && h('h3', 'Responses'),
+    sums.outcomes.map(([outcome, share]) => portion([outcome, ' ', h('span.quiet', describeFlags(outcome))], share, toneOfOutcome(outcome))),
     node?.type === 'service' && splits(node.rows),
     hosts.length > 0 && h('h3', 'Ejected hosts'),
-    hosts.map(({ way, address }) => h('.portion', badge('bad', address), h('span.quiet', `of ${way.destination.name || way.service}, by ${way.source.name}`))),
+    hosts.map(({ way, address }) => h('.portion', badge('bad', address), h('span.quiet', `${way.destination.name || way.service}, ejected by ${way.source.name}`))),
     h('.tools', node?.type === 'workload'
       ? [button('Requests', link(['requests'], own)), button('Traces', link(['traces'], own)), button('Pods', link(['pods'], { ns: own.ns, q: node.name }))]
       : node?.namespace && button('Service', linkTo('services', node))));
 }
 
 function routes(rows) {
-  const figure = (name, of, words) => ({ name, number: (it) => it.total[of] ?? -1, text: (it) => words(it.total[of]) });
+  const figure = (name, of, format) => ({ name, number: (it) => it.total[of] ?? -1, text: (it) => format(it.total[of]) });
   const columns = [
-    { name: 'From', text: (it) => stations(it)[0].name },
+    { name: 'From', text: (it) => pathNodes(it)[0].name },
     { name: 'Service', text: (it) => service(it.service).name },
     { name: 'Route', text: (it) => routeOf(it) + (it.subset && ` (${it.subset})`) },
     { name: 'To', text: (it) => it.destination.name },
@@ -73,30 +73,30 @@ function routes(rows) {
     { ...figure('Failures', 'failures', percent), show: ({ total }) => badge(toneOfFailures(total.failures), percent(total.failures)) },
     ...['p50', 'p95', 'p99'].map((name) => figure(name, name, duration)),
   ];
-  const key = (it) => [...stations(it).map(({ id }) => id), it.route, it.subset, it.tcp, it.mutual].join();
+  const key = (it) => [...pathNodes(it).map(({ id }) => id), it.route, it.subset, it.tcp, it.mutual].join();
   const href = (it) => linkHere({ table: null, at: service(it.service).id });
   return h('.card.fill', table({ name: 'routes', items: rows.map((row) => ({ ...row, total: total([row]) })), columns, key, href, sort: 'From' }));
 }
 
-function silence({ seconds, rows }) {
+function emptyState({ seconds, rows }) {
   if (!seconds) return empty('Measuring…');
-  if (rows.length) return empty(`Nothing has “${route.query.q}”`);
-  return empty('No traffic passes a proxy', h('p', 'Pods get one when they are made in a namespace that asks for it:'),
+  if (rows.length) return empty(`No matches for “${route.query.q}”`);
+  return empty('No mesh traffic', h('p', 'To add a sidecar proxy to new pods, enable injection in their namespace:'),
     h('code', 'kubectl label namespace NAME istio-injection=enabled'));
 }
 
 function content({ found }) {
-  const fits = having(route.query.q);
-  const isMeant = (way) => fits(stations(way).map((it) => it.id).join(' '));
-  const [rows, ejected] = [found.rows.filter(isMeant), found.ejected.filter((it) => isMeant(it.way))];
-  if (!found.seconds || (!rows.length && !ejected.length)) return h('.card.fill', silence(found));
+  const fits = containsAll(route.query.q);
+  const matchesFilter = (way) => fits(pathNodes(way).map((it) => it.id).join(' '));
+  const [rows, ejected] = [found.rows.filter(matchesFilter), found.ejected.filter((it) => matchesFilter(it.way))];
+  if (!found.seconds || (!rows.length && !ejected.length)) return h('.card.fill', emptyState(found));
   if (route.query.table) return routes(rows);
   const drawn = rows.toSorted((a, b) => b.counts.failed - a.counts.failed || b.rate - a.rate).slice(0, MAX_DRAWN);
   const graph = graphOf(drawn, ejected.slice(0, MAX_DRAWN));
   const chosen = graph.nodes.find((it) => it.id === route.query.at);
   return [
-    rows.length > MAX_DRAWN && notice('wait', `Of ${rows.length} ways, the ${MAX_DRAWN} that fail or carry most are drawn. Filter, or see the table.`),
-    h('.mesh.fill', h('.card.canvas', picture(graph, chosen)), panel(found, chosen, rows, ejected)),
+    rows.length > MAX_DRAWN && notice('wait', `Showing the ${MAX_DRAWN} of ${rows.length} paths with the most failures or traffic. Use the filter or the table view to see the rest.`),
+    h('.mesh.fill', h('.card.canvas', renderGraph(graph, chosen)), panel(found, chosen, rows, ejected)),
   ];
 }
 
@@ -104,9 +104,9 @@ export function traffic() {
   const state = trafficOf(route.query.ns);
   const { seconds, full } = state.value?.found ?? {};
   return [
-    heading('Traffic', h('span.quiet.grow', seconds > 0 && `The last ${seconds} s; services are round, latencies p95`), toggle('table', 'As a table'), search('Filter')),
-    gaps(state.value),
-    full && notice('wait', 'There is more than the servers keep. Choose a namespace.'),
+    heading('Traffic', h('span.quiet.grow', seconds > 0 && `Last ${seconds} s. Rounded nodes are services. Latency is p95.`), toggle('table', 'Table view'), search('Filter')),
+    missingServersNotice(state.value),
+    full && notice('wait', 'The data is incomplete because it exceeds the server limit. Select a namespace.'),
     loaded(state, content),
   ];
 }

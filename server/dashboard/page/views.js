@@ -1,8 +1,8 @@
-// Which views there are, and which one an address means.
+// The menu, and the mapping from URL to view.
 
 import { events } from './events.js';
 import { kinds } from './kinds.js';
-import { FAMILIES, list } from './list.js';
+import { KIND_GROUPS, list } from './list.js';
 import { object } from './object.js';
 import { overview } from './overview.js';
 import { empty } from './parts.js';
@@ -12,11 +12,11 @@ import { servers } from './servers.js';
 import { traces } from './traces.js';
 import { traffic } from './traffic.js';
 
-const OWN = new Map(Object.entries({ overview, events, servers, traffic, requests, traces }));
+const BUILTIN_VIEWS = new Map(Object.entries({ overview, events, servers, traffic, requests, traces }));
 
-const entry = (title, key, icon) => ({ title, key, icon, ids: FAMILIES[title] ?? [title.toLowerCase()] });
+const entry = (title, key, icon) => ({ title, key, icon, ids: KIND_GROUPS[title] ?? [title.toLowerCase()] });
 
-/** `g` and an entry's key lead there. */
+/** Menu entries. The keyboard shortcut for an entry is `g` followed by its key. */
 export const MENU = {
   Cluster: [
     entry('Overview', 'o', 'M2 2h5v5H2zM9 2h5v5H9zM2 9h5v5H2zM9 9h5v5H9z'),
@@ -41,8 +41,8 @@ export const ENTRIES = Object.values(MENU).flat();
 export function view() {
   const [id = 'overview', ...rest] = route.parts;
   const kind = kinds.get(id);
-  if (OWN.has(id)) return OWN.get(id)(...rest);
+  if (BUILTIN_VIEWS.has(id)) return BUILTIN_VIEWS.get(id)(...rest);
   if (kind && !rest.length) return list(kind);
   if (kind && rest.length === (kind.namespaced ? 2 : 1)) return object(kind, rest.at(-2), rest.at(-1));
-  return empty('There is no such page');
+  return empty('Page not found');
 }

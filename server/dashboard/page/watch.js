@@ -1,30 +1,30 @@
-// Staying current, by watches and by asking again. A state has a `value`, or an `error` that the server means; during an
-// `outage` it keeps what it had.
+// Watches and polling. A state has a `value`, or an `error` if the server rejected the request. During a transient
+// failure it has an `outage` and keeps its last value.
 
-import { address, ask, failure, isPassing, lines, send, within } from './api.js';
+import { address, fetchBody, failure, isTransient, lines, send, withTimeout } from './api.js';
 import { pause, redraw, redrawSoon, use } from './live.js';
 
 const TABLE = 'application/json;as=Table;v=v1;g=meta.k8s.io';
 const PAGE = 1000;
-/** Without TLS all tabs share six connections, so watches take turns. */
+/** Without TLS, all tabs share six HTTP/1.1 connections, so watches are kept short to let others run. */
 const WATCH_S = location.protocol === 'https:' ? 20 : 4;
-/** A watch that outlasts its time by this much has lost its server. */
+/** A watch that exceeds its timeout by this many seconds is treated as disconnected. */
 const OVERDUE_S = 10;
 const RETRY_MS = 1000;
-/** Rights may be given, and objects made. */
-const REFUSED_MS = 10_000;
+/** Retry interval after a rejection. Permissions may be granted, or the object created, later. */
+const REJECTED_RETRY_MS = 10_000;
 
-/** Does `round` again and again; with an infinite pause, until it has an answer. */
-export async function persist(state, signal, pauseMs, round) {
+/** Calls `round` repeatedly. If `pauseMs` is infinite, stops after the first success or permanent error. */
+export async function repeatWithRetry(state, signal, pauseMs, round) {
   while (!signal.aborted) {
     let waitMs = pauseMs;
     try {
       await round();
       state.error = state.outage = null;
     } catch (error) {
-      const passing = isPassing(error);
-      Object.assign(state, passing ? { outage: error } : { error, outage: null, value: undefined });
-      waitMs = passing || error.code === 429 ? RETRY_MS : Math.max(REFUSED_MS, pauseMs);
+      const transient = isTransient(error);
+      Object.assign(state, transient ? { outage: error } : { error, outage: null, value: undefined });
+      waitMs = transient || error.code === 429 ? RETRY_MS : Math.max(REJECTED_RETRY_MS, pauseMs);
     }
     redraw();
     if (waitMs === Infinity) return;
@@ -34,24 +34,24 @@ export async function persist(state, signal, pauseMs, round) {
 
 export function poll(path, pauseMs, { key = '', ...options } = {}) {
   return use(`${path} ${key} ${JSON.stringify(options)}`, (state, signal) =>
-    persist(state, signal, pauseMs, async () => {
-      state.value = await ask(path, { ...options, signal });
+    repeatWithRetry(state, signal, pauseMs, async () => {
+      state.value = await fetchBody(path, { ...options, signal });
     }));
 }
 
 export const once = (path, options) => poll(path, Infinity, options);
 
-/** What the dashboard's own part of the server answers. */
-export const question = (name, parameters) => address(`/dashboard/api/${name}`, parameters);
+/** Builds the URL of a dashboard API endpoint. */
+export const dashboardApi = (name, parameters) => address(`/dashboard/api/${name}`, parameters);
 
-function follow(path, selectors, accept, state, signal) {
-  let known = new Map();
+function listAndWatch(path, selectors, accept, state, signal) {
+  let cache = new Map();
   let version;
-  const itemsOf = (answer) => {
-    if (answer.kind !== 'Table') return answer.items ?? [answer];
-    if (answer.columnDefinitions?.length) state.columns = answer.columnDefinitions;
+  const itemsOf = (body) => {
+    if (body.kind !== 'Table') return body.items ?? [body];
+    if (body.columnDefinitions?.length) state.columns = body.columnDefinitions;
     const named = (cells) => Object.fromEntries(state.columns.map(({ name }, index) => [name, cells[index]]));
-    return (answer.rows ?? []).map(({ object, cells }) => ({ metadata: object.metadata, cells: named(cells) }));
+    return (body.rows ?? []).map(({ object, cells }) => ({ metadata: object.metadata, cells: named(cells) }));
   };
   const keyOf = ({ metadata }) => `${metadata.namespace}/${metadata.name}`;
   const keep = (map, item) => {
@@ -59,54 +59,54 @@ function follow(path, selectors, accept, state, signal) {
     map.set(keyOf(item), item);
   };
   const publish = (draw) => {
-    Object.assign(state, { value: [...known.values()], error: null, outage: null });
+    Object.assign(state, { value: [...cache.values()], error: null, outage: null });
     draw();
   };
   const list = async () => {
     const all = new Map();
     let page;
     do {
-      page = await ask(address(path, { ...selectors, limit: PAGE, continue: page?.metadata.continue }), { accept, signal });
+      page = await fetchBody(address(path, { ...selectors, limit: PAGE, continue: page?.metadata.continue }), { accept, signal });
       itemsOf(page).forEach((item) => keep(all, item));
     } while (page.metadata.continue);
-    [known, version] = [all, page.metadata.resourceVersion];
+    [cache, version] = [all, page.metadata.resourceVersion];
     publish(redraw);
   };
   const changes = async () => {
     const query = { ...selectors, watch: true, allowWatchBookmarks: true, resourceVersion: version, timeoutSeconds: WATCH_S };
-    const response = await send(address(path, query), { accept, signal: within((WATCH_S + OVERDUE_S) * 1000, signal) });
+    const response = await send(address(path, query), { accept, signal: withTimeout((WATCH_S + OVERDUE_S) * 1000, signal) });
     if (state.outage) publish(redraw);
     for await (const batch of lines(response)) {
       for (const { type, object } of batch.filter(Boolean).map((line) => JSON.parse(line))) {
         if (type === 'ERROR') throw failure(object);
         const [item] = type === 'BOOKMARK' ? [] : itemsOf(object);
         version = (item ?? object).metadata.resourceVersion;
-        if (type === 'DELETED') known.delete(keyOf(item));
-        else if (item) keep(known, item);
+        if (type === 'DELETED') cache.delete(keyOf(item));
+        else if (item) keep(cache, item);
       }
       publish(redrawSoon);
     }
   };
-  persist(state, signal, 100, async () => {
+  repeatWithRetry(state, signal, 100, async () => {
     if (!version) await list();
     await changes().catch(async (error) => {
-      if (isPassing(error)) throw error;
-      // Its revision is gone, or the user may list and not watch.
+      if (isTransient(error)) throw error;
+      // The resource version has expired, or the user may list but not watch.
       version = null;
-      if (error.code !== 410) await pause(REFUSED_MS);
+      if (error.code !== 410) await pause(REJECTED_RETRY_MS);
     });
   });
 }
 
-/** A collection's objects. */
+/** Watches the objects of a collection. */
 export const objects = (path, selectors) =>
-  use(`objects ${address(path, selectors)}`, (state, signal) => follow(path, selectors, undefined, state, signal));
+  use(`objects ${address(path, selectors)}`, (state, signal) => listAndWatch(path, selectors, undefined, state, signal));
 
-/** Their metadata with the `cells` that kubectl prints, under `columns`. */
+/** Watches a collection as a Table: each row has metadata and the `cells` that kubectl prints under `columns`. */
 export const rows = (path, selectors) =>
-  use(`rows ${address(path, selectors)}`, (state, signal) => follow(path, selectors, TABLE, state, signal));
+  use(`rows ${address(path, selectors)}`, (state, signal) => listAndWatch(path, selectors, TABLE, state, signal));
 
-/** Whether the user may do something; undefined until that is known. */
+/** Returns whether the user is authorized for an action, or undefined while the check is pending. */
 export function may(verb, kind, { namespace, name, subresource } = {}) {
   const resourceAttributes = { verb, group: kind.group, resource: kind.plural, namespace, name, subresource };
   const body = { apiVersion: 'authorization.k8s.io/v1', kind: 'SelfSubjectAccessReview', spec: { resourceAttributes } };

@@ -1,4 +1,4 @@
-// Numbers and times as people read them.
+// Formatting of numbers and times.
 
 const NONE = '–';
 const FACTORS = { n: 1e-9, u: 1e-6, m: 1e-3, k: 1e3, M: 1e6, G: 1e9, T: 1e12, Ki: 2 ** 10, Mi: 2 ** 20, Gi: 2 ** 30, Ti: 2 ** 40 };
@@ -25,7 +25,7 @@ export const duration = (ms) => (ms === undefined ? NONE : ms < 1000 ? `${short(
 
 export const rate = (each) => (each < 1000 ? `${short(each)}/s` : `${short(each / 1000)}k/s`);
 
-/** Never 0 % or 100 % for what is not. */
+/** Formats a ratio as a percentage. Only exact values are shown as 0% or 100%. */
 export function percent(share) {
   if (share > 0 && share < 0.01) return '<1%';
   return share > 0.99 && share < 1 ? '>99%' : `${Math.round(share * 100)}%`;
@@ -38,11 +38,11 @@ export function bytes(number) {
 
 export const cores = (number) => (number < 1 ? `${Math.round(number * 1000)}m` : short(number));
 
-/** One of Kubernetes' quantities as a number. */
+/** Parses a Kubernetes quantity. */
 export const quantity = (text = '0') => parseFloat(text) * (FACTORS[/[a-zA-Z]*$/.exec(text)[0]] ?? 1);
 
-/** A test for texts that have all of these words. */
-export function having(words = '') {
+/** Returns a predicate that matches strings containing all of the given words. */
+export function containsAll(words = '') {
   const wanted = words.toLowerCase().split(/\s+/).filter(Boolean);
   return (text) => wanted.every((word) => text.toLowerCase().includes(word));
 }

@@ -1,4 +1,4 @@
-"""Headless Chromium, driven over the pipe of its DevTools protocol with keys and clicks as a user makes them."""
+"""Drives headless Chromium with key presses and clicks over the DevTools protocol pipe."""
 
 import base64
 import json
@@ -11,23 +11,23 @@ import tempfile
 import time
 from pathlib import Path
 
-PATIENCE_S = 90
-LOOK_PAUSE_S = 0.1
+TIMEOUT_S = 90
+POLL_INTERVAL_S = 0.1
 FLAGS = """--headless --disable-gpu --disable-quic --no-first-run --disable-background-networking --disable-component-update
     --disable-sync --disable-extensions --disable-dev-shm-usage --disable-lcd-text --no-proxy-server --remote-debugging-pipe""".split()
 CONTROL = 2
 
 
-class Refused(Exception):
-    """The browser could not do it, as between two pages."""
+class DevToolsError(Exception):
+    """A DevTools command failed, for example during navigation."""
 
 
-def run(*words):
-    return subprocess.run(words, check=True, stdout=subprocess.PIPE, text=True).stdout.strip()
+def run(*args):
+    return subprocess.run(args, check=True, stdout=subprocess.PIPE, text=True).stdout.strip()
 
 
-def equip(home, files, with_certificate):
-    """Has the browser believe the cluster's authority, and maybe show the user's certificate without asking."""
+def install_certificates(home, files, with_certificate):
+    """Makes the browser trust the cluster CA and, optionally, present the user's certificate without prompting."""
     store = home / ".pki/nssdb"
     store.mkdir(parents=True)
     run("certutil", "-d", f"sql:{store}", "-N", "--empty-password")
@@ -47,14 +47,14 @@ class Browser:
         program = shutil.which("chromium") or shutil.which("chromium-browser")
         assert program, "chromium is missing: run scripts/setup.sh test"
         home = Path(tempfile.mkdtemp(dir=files))
-        equip(home, files, with_certificate)
+        install_certificates(home, files, with_certificate)
         flags = [*FLAGS, f"--user-data-dir={home}", *(["--no-sandbox"] if os.geteuid() == 0 else [])]
         self.log = home / "log"
         self.process = subprocess.Popen(
             ["sh", "-c", 'exec "$@" 3<&0 4>&1 </dev/null >"$HOME/log" 2>&1', "sh", program, *flags, "about:blank"],
             stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0, start_new_session=True,
             env={"PATH": os.environ["PATH"], "HOME": home, "TMPDIR": home})
-        self.read, self.number, self.session, self.faults = b"", 0, {}, []
+        self.read, self.number, self.session, self.errors = b"", 0, {}, []
 
     def __enter__(self):
         target = self.call("Target.createTarget", url="about:blank")
@@ -71,8 +71,8 @@ class Browser:
 
     def receive(self):
         while b"\0" not in self.read:
-            more = select.select([self.process.stdout], [], [], PATIENCE_S)[0] and self.process.stdout.read(1 << 20)
-            assert more, f"chromium does not answer: {self.log.read_text()[-2000:]}"
+            more = select.select([self.process.stdout], [], [], TIMEOUT_S)[0] and self.process.stdout.read(1 << 20)
+            assert more, f"chromium is not responding: {self.log.read_text()[-2000:]}"
             self.read += more
         message, self.read = self.read.split(b"\0", 1)
         return json.loads(message)
@@ -81,48 +81,48 @@ class Browser:
         self.number += 1
         self.process.stdin.write(json.dumps({"id": self.number, "method": method, "params": params, **self.session}).encode() + b"\0")
         while (message := self.receive()).get("id") != self.number:
-            told = message.get("params", {})
-            if "exceptionDetails" in told or told.get("type") == "error" or told.get("entry", {}).get("source") == "security":
-                self.faults.append(told)
+            event = message.get("params", {})
+            if "exceptionDetails" in event or event.get("type") == "error" or event.get("entry", {}).get("source") == "security":
+                self.errors.append(event)
         if "error" in message or "exceptionDetails" in message["result"]:
-            raise Refused(f"{method}: {message}")
+            raise DevToolsError(f"{method}: {message}")
         return message["result"]
 
     def value(self, expression):
         return self.call("Runtime.evaluate", expression=expression, awaitPromise=True, returnByValue=True)["result"].get("value")
 
     def until(self, expression):
-        """Also fails for any exception of the page's, and any breach of its content policy."""
-        end = time.monotonic() + PATIENCE_S
+        """Waits until the expression is truthy. Fails on any page exception or Content Security Policy violation."""
+        end = time.monotonic() + TIMEOUT_S
         while True:
             try:
                 value = self.value(expression)
-            except Refused:
+            except DevToolsError:
                 value = None
-            assert not self.faults, self.faults
+            assert not self.errors, self.errors
             if value:
                 return value
-            assert time.monotonic() < end, f"never {expression}; the page says:\n{self.value('document.body.innerText')[:3000]}"
-            time.sleep(LOOK_PAUSE_S)
+            assert time.monotonic() < end, f"timed out waiting for {expression}; page text:\n{self.value('document.body.innerText')[:3000]}"
+            time.sleep(POLL_INTERVAL_S)
 
     @staticmethod
     def element(selector, pattern):
         return f"[...document.querySelectorAll({selector!r})].find((it) => RegExp({pattern!r}, 's').test(it.textContent))"
 
-    def sees(self, selector, pattern=""):
+    def wait_for(self, selector, pattern=""):
         self.until(f"!!{self.element(selector, pattern)}")
 
-    def lacks(self, selector, pattern=""):
+    def wait_for_absent(self, selector, pattern=""):
         self.until(f"!{self.element(selector, pattern)}")
 
     def open(self, url):
         self.call("Page.navigate", url=url)
 
-    def go(self, place):
-        self.value(f"location.hash = {place!r}")
+    def go(self, route):
+        self.value(f"location.hash = {route!r}")
 
     def click(self, selector, pattern=""):
-        # By the element, not by its place: that may change with the next news.
+        # Click the element, not its coordinates, which may change with the next update.
         self.until(f"({self.element(selector, pattern)}.dispatchEvent(new MouseEvent('click', {{bubbles: true, cancelable: true}})), true)")
 
     def press(self, key, modifiers=0):
@@ -133,6 +133,6 @@ class Browser:
         self.call("Input.insertText", text=text)
         self.press("Enter")
 
-    def picture(self, file, scheme="light"):
+    def screenshot(self, file, scheme="light"):
         self.call("Emulation.setEmulatedMedia", features=[{"name": "prefers-color-scheme", "value": scheme}])
         file.write_bytes(base64.b64decode(self.call("Page.captureScreenshot")["data"]))
