@@ -5,7 +5,7 @@ import { fetchBody } from './api.js';
 import { h } from './dom.js';
 import { pathOf } from './kinds.js';
 import { assign, use } from './live.js';
-import { dialog, notice } from './parts.js';
+import { dialog, notice } from './components.js';
 import { may } from './watch.js';
 
 function availableActions({ metadata: { uid }, spec }, kind) {

@@ -2,12 +2,12 @@
 
 import { h } from './dom.js';
 import { linkToReference, pathOf } from './kinds.js';
-import { badge, heading, loaded, search, toggle } from './parts.js';
+import { badge, heading, loaded, search, toggle } from './components.js';
 import { route } from './route.js';
 import { table } from './table.js';
 import { nameOf } from './usage.js';
 import { objects } from './watch.js';
-import { age } from './words.js';
+import { age } from './format.js';
 
 export const timeOf = (event) => Date.parse(event.series?.lastObservedTime ?? event.lastTimestamp ?? event.eventTime ?? event.metadata.creationTimestamp);
 

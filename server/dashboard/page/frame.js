@@ -5,7 +5,7 @@ import { h } from './dom.js';
 import { discover } from './kinds.js';
 import { outage, redraw } from './live.js';
 import { openPalette, palette } from './palette.js';
-import { choice, empty, field, loaded, notice } from './parts.js';
+import { choice, empty, field, loaded, notice } from './components.js';
 import { go, link, refine, route } from './route.js';
 import { otherServerLinks } from './servers.js';
 import { MENU, view } from './views.js';

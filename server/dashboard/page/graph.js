@@ -1,11 +1,11 @@
 // Traffic graph: workloads call services, and services route to workloads.
 
 import { h } from './dom.js';
-import { total } from './figures.js';
+import { total } from './metrics.js';
 import { toneOfFailures } from './health.js';
 import { BOX, layOut } from './layout.js';
 import { linkHere, route } from './route.js';
-import { bytes, duration, percent, rate } from './words.js';
+import { bytes, duration, percent, rate } from './format.js';
 
 const MAX_LABEL_LENGTH = 22;
 /** Minimum scale of a large graph. Beyond this, the graph scrolls. */

@@ -1,6 +1,6 @@
 // Layered top-to-bottom graph layout (Sugiyama method). The layout is deterministic.
 
-import { sum } from './words.js';
+import { sum } from './format.js';
 
 export const BOX = { width: 176, height: 46 };
 const GAP = { across: 22, down: 50 };

@@ -3,7 +3,7 @@
 import { h } from './dom.js';
 import { toneOfRow } from './health.js';
 import { kinds, linkTo, pathOf } from './kinds.js';
-import { badge, heading, loaded, search, tabs, toggle } from './parts.js';
+import { badge, heading, loaded, search, tabs, toggle } from './components.js';
 import { link, route } from './route.js';
 import { table } from './table.js';
 import { nameOf, usage } from './usage.js';

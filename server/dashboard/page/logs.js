@@ -4,11 +4,11 @@ import { address, lines, send } from './api.js';
 import { h } from './dom.js';
 import { pathOf } from './kinds.js';
 import { pause, redrawSoon, use } from './live.js';
-import { empty, loaded, search, tailing, toggle } from './parts.js';
+import { empty, loaded, search, tailing, toggle } from './components.js';
 import { chosenContainer } from './pod.js';
 import { route } from './route.js';
 import { repeatWithRetry } from './watch.js';
-import { containsAll } from './words.js';
+import { containsAll } from './format.js';
 
 const MAX_LINES = 3000;
 const MAX_LINE_LENGTH = 16_384;

@@ -1,7 +1,7 @@
 // Mesh traffic metrics and their aggregation.
 
 import { poll, dashboardApi } from './watch.js';
-import { sum } from './words.js';
+import { sum } from './format.js';
 
 /** Must match the proxy's duration histogram, which is in microseconds. */
 const BUCKETS_PER_DOUBLING = 4;

@@ -8,12 +8,12 @@ import { linkTo, linkToReference, pathOf } from './kinds.js';
 import { objectTable } from './list.js';
 import { use } from './live.js';
 import { logs } from './logs.js';
-import { badge, card, empty, facts, heading, loaded, tabs } from './parts.js';
+import { badge, card, empty, facts, heading, loaded, tabs } from './components.js';
 import { containers, podDiagnostics } from './pod.js';
 import { link, route } from './route.js';
 import { shell } from './shell.js';
 import { may, objects, once, poll } from './watch.js';
-import { age, bytes, quantity } from './words.js';
+import { age, bytes, quantity } from './format.js';
 
 const chips = (texts = []) => texts.map((text) => h('span.chip', text));
 const pairs = (map) => Object.entries(map ?? {}).map((pair) => pair.join('='));

@@ -2,10 +2,10 @@
 
 import { h } from './dom.js';
 import { eventTable, eventsIn } from './events.js';
-import { total, trafficOf } from './figures.js';
+import { total, trafficOf } from './metrics.js';
 import { isUnhealthy, toneOfFailures, toneOfRow } from './health.js';
 import { linkTo, pathOf } from './kinds.js';
-import { badge, card, empty, heading, loaded, meter } from './parts.js';
+import { badge, card, empty, heading, loaded, meter } from './components.js';
 import { link, route } from './route.js';
 import { quorum, serverHealth } from './servers.js';
 import { nameOf, usage } from './usage.js';

@@ -4,11 +4,11 @@ import { address } from './api.js';
 import { h } from './dom.js';
 import { kinds, linkTo, pathOf } from './kinds.js';
 import { assign } from './live.js';
-import { dialog } from './parts.js';
+import { dialog } from './components.js';
 import { go, link, route } from './route.js';
 import { ENTRIES } from './views.js';
 import { once } from './watch.js';
-import { containsAll } from './words.js';
+import { containsAll } from './format.js';
 
 const METADATA = 'application/json;as=PartialObjectMetadataList;v=v1;g=meta.k8s.io';
 const SEARCHED = ['namespaces', 'deployments.apps', 'statefulsets.apps', 'daemonsets.apps', 'services', 'nodes', 'pods'];

@@ -3,11 +3,11 @@
 import { h } from './dom.js';
 import { eventsOf, timeOf } from './events.js';
 import { toneOfWord } from './health.js';
-import { badge, card, choice, notice } from './parts.js';
+import { badge, card, choice, notice } from './components.js';
 import { linkHere, refine, route } from './route.js';
 import { table } from './table.js';
 import { poll, dashboardApi } from './watch.js';
-import { count } from './words.js';
+import { count } from './format.js';
 
 const MAX_REASONS = 8;
 const MAX_NAMES = 3;

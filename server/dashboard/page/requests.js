@@ -2,13 +2,13 @@
 
 import { fetchBody } from './api.js';
 import { h } from './dom.js';
-import { describeFlags, toneOfOutcome } from './figures.js';
+import { describeFlags, toneOfOutcome } from './metrics.js';
 import { assign, use } from './live.js';
-import { badge, field, missingServersNotice, heading, loaded, toggle } from './parts.js';
+import { badge, field, missingServersNotice, heading, loaded, toggle } from './components.js';
 import { link, route } from './route.js';
 import { table } from './table.js';
 import { repeatWithRetry, dashboardApi } from './watch.js';
-import { clock, count, duration } from './words.js';
+import { clock, count, duration } from './format.js';
 
 const MAX_CALLS = 2000;
 /** Tap ID. Repeated requests with this ID and the same filter continue the same tap. */

@@ -1,7 +1,7 @@
 // Raft status: leader, replication lag and failure tolerance.
 
 import { h } from './dom.js';
-import { badge, card, facts, heading, loaded, notice } from './parts.js';
+import { badge, card, facts, heading, loaded, notice } from './components.js';
 import { poll, dashboardApi } from './watch.js';
 import { count } from './text.js';
 

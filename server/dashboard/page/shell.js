@@ -4,7 +4,7 @@ import { address, socket } from './api.js';
 import { h } from './dom.js';
 import { pathOf } from './kinds.js';
 import { assign, redraw, use } from './live.js';
-import { empty, tailing } from './parts.js';
+import { empty, tailing } from './components.js';
 import { chosenContainer } from './pod.js';
 import { Screen } from './screen.js';
 

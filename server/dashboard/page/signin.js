@@ -3,7 +3,7 @@
 import { session, setToken } from './api.js';
 import { h } from './dom.js';
 import { assign } from './live.js';
-import { notice } from './parts.js';
+import { notice } from './components.js';
 import { once } from './watch.js';
 
 const REVIEW = { apiVersion: 'authentication.k8s.io/v1', kind: 'SelfSubjectReview' };

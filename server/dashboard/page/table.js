@@ -2,9 +2,9 @@
 
 import { h } from './dom.js';
 import { assign, use } from './live.js';
-import { empty } from './parts.js';
+import { empty } from './components.js';
 import { go, refine, route } from './route.js';
-import { containsAll } from './words.js';
+import { containsAll } from './format.js';
 
 /** Must match the row height in the style sheet. */
 const ROW_PX = 34;

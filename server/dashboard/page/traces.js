@@ -3,12 +3,12 @@
 import { h } from './dom.js';
 import { linkTo } from './kinds.js';
 import { assign, use } from './live.js';
-import { badge, card, empty, facts, field, missingServersNotice, heading, loaded, meter, notice, toggle } from './parts.js';
+import { badge, card, empty, facts, field, missingServersNotice, heading, loaded, meter, notice, toggle } from './components.js';
 import { responseBadge, remarksOn, reporterOf } from './requests.js';
 import { link, linkHere, route } from './route.js';
 import { table } from './table.js';
 import { poll, dashboardApi } from './watch.js';
-import { clock, count, duration } from './words.js';
+import { clock, count, duration } from './format.js';
 
 const SAMPLING = `apiVersion: telemetry.istio.io/v1
 kind: Telemetry

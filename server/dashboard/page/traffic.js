@@ -1,12 +1,12 @@
 // Live mesh traffic: a graph with metrics for the selected node, or a table of routes.
 
 import { h } from './dom.js';
-import { describeFlags, toneOfOutcome, total, trafficOf } from './figures.js';
+import { describeFlags, toneOfOutcome, total, trafficOf } from './metrics.js';
 import { graphOf, renderGraph, service, pathNodes } from './graph.js';
 import { toneOfFailures } from './health.js';
 import { linkTo } from './kinds.js';
 import { use } from './live.js';
-import { badge, empty, facts, missingServersNotice, heading, loaded, meter, notice, search, toggle } from './parts.js';
+import { badge, empty, facts, missingServersNotice, heading, loaded, meter, notice, search, toggle } from './components.js';
 import { link, linkHere, route } from './route.js';
 import { table } from './table.js';
 import { bytes, duration, containsAll, percent, rate } from './format.js';

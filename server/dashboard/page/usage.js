@@ -4,7 +4,7 @@
 import { address, fetchBody } from './api.js';
 import { use } from './live.js';
 import { repeatWithRetry } from './watch.js';
-import { quantity, sum } from './words.js';
+import { quantity, sum } from './format.js';
 
 /** The interval is long because each request fans out to all nodes. */
 const POLL_INTERVAL_MS = 15_000;

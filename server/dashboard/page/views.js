@@ -5,7 +5,7 @@ import { kinds } from './kinds.js';
 import { KIND_GROUPS, list } from './list.js';
 import { object } from './object.js';
 import { overview } from './overview.js';
-import { empty } from './parts.js';
+import { empty } from './components.js';
 import { requests } from './requests.js';
 import { route } from './route.js';
 import { servers } from './servers.js';
