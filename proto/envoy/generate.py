@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
-"""Writes envoy.txt: the fields and values of those of Envoy's messages that are read or written here.
+"""Generates envoy.txt: the fields and enum values of the Envoy messages that Trireme reads or writes.
 
-What it reads are .proto files of Envoy's API and of what that imports; crate envoy-types carries them all. A field
-whose message is not named below is kept as its bytes, so that it can still be seen to be there; an enum inside such a
-message is a number. Name a message here when something is to look into it, run this again, and read the diff:
+The input is the .proto files of the Envoy API and its imports, all included in the envoy-types crate. A field whose
+message type is not listed below is kept as raw bytes, so its presence can still be detected, and an enum nested in such
+a message is an integer. To access the fields of another message, add it below, rerun this script and review the diff:
 
     python3 proto/envoy/generate.py envoy-types-0.7.7/proto > proto/envoy/envoy.txt
 """
@@ -12,7 +12,7 @@ import pathlib
 import re
 import sys
 
-# Each comes with the messages and enums inside it.
+# Nested messages and enums are included automatically.
 MESSAGES = {
     "envoy.config.accesslog.v3":
         "AccessLog AccessLogFilter AndFilter ComparisonFilter DurationFilter HeaderFilter OrFilter ResponseFlagFilter "
@@ -102,7 +102,7 @@ MESSAGES = {
 
 SERVICES = {"envoy.service.discovery.v3.AggregatedDiscoveryService"}
 
-# Protobuf's own, which everybody knows by heart.
+# The protobuf well-known types.
 WELL_KNOWN = """package google.protobuf
 message Any
  1 type_url string
@@ -155,7 +155,7 @@ messages, enums, services = {}, {}, {}
 
 
 class Reader:
-    """One file, read token by token."""
+    """Token-based parser for one .proto file."""
 
     def __init__(self, text):
         self.tokens = [match.group(1) for match in TOKEN.finditer(text) if match.group(1)]
@@ -163,7 +163,7 @@ class Reader:
 
     def take(self, expected=None):
         token = self.tokens[self.at]
-        assert expected in (None, token), f"{token} where {expected} should be"
+        assert expected in (None, token), f"expected {expected}, found {token}"
         self.at += 1
         return token
 
@@ -171,7 +171,7 @@ class Reader:
         return self.tokens[self.at + ahead]
 
     def block(self):
-        """Passes over what is in brackets, and returns it."""
+        """Consumes a bracketed block and returns its tokens."""
         begin, depth = self.at, 0
         while True:
             token = self.take()
@@ -206,7 +206,7 @@ class Reader:
                 self.statement()
 
     def definition(self, scope):
-        """A message, an enum, a service or an extension, where one begins."""
+        """Parses a message, enum, service or extension. Returns False if none starts at the current token."""
         word = self.peek()
         if word not in ("message", "enum", "service", "extend") or self.peek(2) != "{":
             return False
@@ -275,7 +275,7 @@ class Reader:
 
 
 def resolve(scope, name):
-    """The full name of a type, looked up from the inside out."""
+    """Returns the full name of a type, searching from the innermost scope outwards."""
     if name in SCALARS:
         return name
     if name.startswith("google.protobuf."):
@@ -290,13 +290,13 @@ def resolve(scope, name):
 
 
 def split(full):
-    """Package, and the rest of the name."""
+    """Splits a full name into the package and the remainder."""
     package = re.match(r"[a-z0-9_.]+(?=\.[A-Z])", full).group(0)
     return package, full[len(package) + 1:]
 
 
 def short(package, full):
-    """As it is written among the types of a package."""
+    """Returns a type name relative to the given package."""
     return full[len(package) + 1:] if full.startswith(package + ".") and split(full)[0] == package else full
 
 
@@ -306,7 +306,7 @@ for path in sorted(pathlib.Path(sys.argv[1]).rglob("*.proto")):
 written = set()
 for package, names in MESSAGES.items():
     for name in names.split():
-        assert f"{package}.{name}" in messages, f"there is no message {package}.{name}"
+        assert f"{package}.{name}" in messages, f"unknown message {package}.{name}"
 for full in list(messages) + list(enums):
     package, name = split(full)
     if name.split(".")[0] in MESSAGES.get(package, "").split():

@@ -1,4 +1,4 @@
-# Valid objects whose fields are changed one by one; see compare.py. Webhooks and policies match nothing that exists.
+# Valid objects whose fields compare.py mutates one at a time. The webhooks and policies match no existing resource.
 - apiVersion: v1
   kind: ConfigMap
   metadata:
@@ -368,7 +368,7 @@
   metadata: {name: v1.none.example.com}
   spec: {group: none.example.com, version: v1, groupPriorityMinimum: 100, versionPriority: 10, insecureSkipTLSVerify: true, service: {namespace: parity, name: none, port: 443}}
   status: {conditions: [{type: Available, status: "False"}]}
-# Last, as they would have a say in the others.
+# These come last because they would affect admission of the other objects.
 - apiVersion: v1
   kind: LimitRange
   metadata: {name: limits}

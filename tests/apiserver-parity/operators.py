@@ -1,6 +1,8 @@
-"""The manifests of three operators apply as they are to a cluster without nodes, and their own examples come back as they were written.
+"""Checks that the unmodified manifests of three operators apply to a cluster without nodes, and that their example
+resources round-trip.
 
-operators.py KUBECONFIG PROGRAMS SOURCES: PROGRAMS holds kubectl and helm, SOURCES the operators' repositories by their names.
+Usage: operators.py KUBECONFIG BIN_DIR SOURCES. BIN_DIR contains kubectl and helm. SOURCES contains each operator's
+repository under its name.
 """
 
 import json
@@ -16,24 +18,24 @@ WEBHOOKS = "mutatingwebhookconfigurations,validatingwebhookconfigurations"
 APPLY = ["apply", "--server-side", "-o", "name"]
 
 
-def run(program, *words, text=None, check=True):
-    done = subprocess.run([os.path.join(sys.argv[2], program), *map(str, words)], input=text, capture_output=True, text=True)
-    assert not check or done.returncode == 0, f"{program} {words}: {done.stderr}"
+def run(program, *args, text=None, check=True):
+    done = subprocess.run([os.path.join(sys.argv[2], program), *map(str, args)], input=text, capture_output=True, text=True)
+    assert not check or done.returncode == 0, f"{program} {args}: {done.stderr}"
     return done
 
 
-def has(found, written):
-    """Defaults may have been added, also where null was written."""
+def contains(found, written):
+    """Returns True if `found` contains `written`. Defaults may have been added, including in place of null."""
     if isinstance(written, dict):
-        return isinstance(found, dict) and all(has(found.get(key), value) for key, value in written.items())
+        return isinstance(found, dict) and all(contains(found.get(key), value) for key, value in written.items())
     if isinstance(written, list):
-        return isinstance(found, list) and len(found) == len(written) and all(map(has, found, written))
+        return isinstance(found, list) and len(found) == len(written) and all(map(contains, found, written))
     return written is None or found == written
 
 
 def cert_manager(source):
     chart = source / "deploy/charts/cert-manager"
-    # Its one hook is a pod that waits for the others.
+    # Skip the chart's only hook, a pod that waits for the other pods.
     run("helm", "install", "cert-manager", chart, "-n", "cert-manager", "--create-namespace", "--set", "crds.enabled=true", "--no-hooks")
     return [source / "test/fixtures/cert-manager-resources.yaml"], True
 
@@ -64,18 +66,18 @@ def main():
         examples = [it for file in files for it in yaml.safe_load_all(file.read_text()) if it and it.get("apiVersion", "").split("/")[0] in groups]
         assert examples, f"{name} has no examples"
         if has_webhooks:
-            # Without a node the operator does not run, so what its webhooks guard must be refused.
-            refused = run("kubectl", *APPLY, "-f", "-", text=json.dumps(examples[0]), check=False)
-            assert "failed calling webhook" in refused.stderr, refused
+            # The operator cannot run without a node, so writes that its webhooks intercept must be rejected.
+            rejected = run("kubectl", *APPLY, "-f", "-", text=json.dumps(examples[0]), check=False)
+            assert "failed calling webhook" in rejected.stderr, rejected
             run("kubectl", "delete", WEBHOOKS, "--all")
         for example in examples:
             run("kubectl", *APPLY, "-f", "-", text=json.dumps(example))
             kind, metadata = f"{example['kind']}.{example['apiVersion'].split('/')[0]}", example["metadata"]
             found = run("kubectl", "get", kind, metadata["name"], "-n", metadata.get("namespace", "default"), "-o", "json").stdout
-            assert has(json.loads(found), example), f"{example} came back as {found}"
+            assert contains(json.loads(found), example), f"{example} was read back as {found}"
             again = run("kubectl", "replace", "-o", "json", "-f", "-", text=found).stdout
-            assert json.loads(again) == json.loads(found), f"{found} was changed by being written back: {again}"
-        print(f"{name}: installed, and {len(examples)} custom resources came back")
+            assert json.loads(again) == json.loads(found), f"{found} changed when it was written back: {again}"
+        print(f"{name}: installed, and {len(examples)} custom resources round-tripped")
 
 
 with tempfile.TemporaryDirectory() as home:

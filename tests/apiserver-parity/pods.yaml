@@ -1,4 +1,4 @@
-# Valid objects whose fields are changed one by one; see compare.py.
+# Valid objects whose fields compare.py mutates one at a time.
 - apiVersion: v1
   kind: Pod
   metadata: {name: containers}

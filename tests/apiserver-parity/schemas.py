@@ -1,7 +1,8 @@
-"""Objects of every kind, drawn from schemas: PyPI's kubernetes-validate and a cluster of ours must find the same ones well-formed.
+"""Checks that kubernetes-validate (PyPI) and a Trireme cluster agree on which generated objects are well-formed.
 
-schemas.py KUBECONFIG. Each kind is drawn with all of its fields, from the cluster's OpenAPI and from that package's schemas; then one
-field is made unknown, or given another type.
+Usage: schemas.py KUBECONFIG. An object with all fields is generated for each kind, once from the cluster's OpenAPI
+document and once from that package's schemas. It is then corrupted by adding an unknown field or changing the type
+of a field.
 """
 
 import importlib.resources
@@ -17,70 +18,70 @@ import compare
 import servers
 
 VERSION = "1.36"
-# Spoilt objects of each sort, for each one that is drawn.
-SPOILT = 3
-TEXTS = {"byte": "YQ==", "date-time": "2026-01-01T00:00:00.000000Z"}
+# Number of corrupted copies of each generated object, per type of corruption.
+CORRUPTIONS = 3
+SAMPLE_STRINGS = {"byte": "YQ==", "date-time": "2026-01-01T00:00:00.000000Z"}
 
 
-def head(schema):
+def type_meta(schema):
     named = schema["x-kubernetes-group-version-kind"][0]
     return {"apiVersion": f"{named['group']}/{named['version']}".lstrip("/"), "kind": named["kind"]}
 
 
-def draw(schema, types, above=()):
-    """None where a type would contain itself."""
+def generate(schema, types, ancestors=()):
+    """Generates a value for a schema. Returns None where a type would contain itself."""
     if "$ref" in schema:
         name = schema["$ref"].rsplit("/", 1)[1]
-        return None if name in above else draw(types[name], types, (*above, name))
+        return None if name in ancestors else generate(types[name], types, (*ancestors, name))
     sort = schema.get("oneOf", [schema])[0].get("type", "object")
     sort = sort if isinstance(sort, str) else sort[0]
     if sort == "array":
-        item = draw(schema["items"], types, above)
+        item = generate(schema["items"], types, ancestors)
         return None if item is None else [item]
     if sort != "object":
-        text = schema["enum"][0] if "enum" in schema else TEXTS.get(schema.get("format"), "1")
+        text = schema["enum"][0] if "enum" in schema else SAMPLE_STRINGS.get(schema.get("format"), "1")
         return {"string": text, "integer": 1, "number": 1.5, "boolean": True}[sort]
-    below = schema.get("properties") or ({"a": schema["additionalProperties"]} if schema.get("additionalProperties") else {})
-    drawn = {name: draw(inner, types, above) for name, inner in below.items()}
+    children = schema.get("properties") or ({"a": schema["additionalProperties"]} if schema.get("additionalProperties") else {})
+    generated = {name: generate(inner, types, ancestors) for name, inner in children.items()}
     if "x-kubernetes-group-version-kind" in schema:
-        drawn |= head(schema)
-    return {name: value for name, value in drawn.items() if value is not None}
+        generated |= type_meta(schema)
+    return {name: value for name, value in generated.items() if value is not None}
 
 
-def spoilt(whole, chance):
-    leaves = [way for way, how, _ in compare.changes(whole) if how in ("wrong", "large", "opposite") and len(way) > 1]
-    for way in chance.choices(leaves, k=SPOILT):
-        yield f"{way} is a list", compare.changed(whole, way, [[]])
-    for way in chance.choices(leaves, k=SPOILT):
-        if isinstance(way[-1], str):
-            yield f"{way[:-1]} has more", compare.changed(whole, (*way[:-1], "unknown"), [[]])
+def corruptions(obj, rng):
+    leaves = [field_path for field_path, variant_name, _ in compare.changes(obj) if variant_name in ("wrong", "large", "opposite") and len(field_path) > 1]
+    for field_path in rng.choices(leaves, k=CORRUPTIONS):
+        yield f"{field_path} is a list", compare.changed(obj, field_path, [[]])
+    for field_path in rng.choices(leaves, k=CORRUPTIONS):
+        if isinstance(field_path[-1], str):
+            yield f"{field_path[:-1]} has an unknown field", compare.changed(obj, (*field_path[:-1], "unknown"), [[]])
 
 
 def main(server):
     folder = importlib.resources.files(kubernetes_validate) / f"kubernetes-json-schema/v{VERSION}.0-local-strict"
     theirs = json.loads((folder / "_definitions.json").read_text())["$defs"]
-    ours = server.must("GET", "/openapi/v2")["definitions"]
-    server.must("POST", "/api/v1/namespaces", {"metadata": {"name": compare.NAMESPACE}})
+    ours = server.request_ok("GET", "/openapi/v2")["definitions"]
+    server.request_ok("POST", "/api/v1/namespaces", {"metadata": {"name": compare.NAMESPACE}})
     kinds = objects = differences = 0
     for name in sorted(ours.keys() & theirs.keys()):
-        path = "x-kubernetes-group-version-kind" in ours[name] and compare.collection(server, head(ours[name]))
+        path = "x-kubernetes-group-version-kind" in ours[name] and compare.collection(server, type_meta(ours[name]))
         if not path:
             continue
         kinds += 1
         for origin, types in {"ours": ours, "theirs": theirs}.items():
-            whole = draw(types[name], types) | {"metadata": {"name": "a"}}
-            for how, body in [("as drawn", whole), *spoilt(whole, random.Random(name))]:
-                code, answer = server.ask("POST", f"{path}?dryRun=All&fieldValidation=Strict", body)
-                own = answer["message"] if code == 400 and "cannot be handled as" in answer["message"] else None
+            obj = generate(types[name], types) | {"metadata": {"name": "a"}}
+            for variant_name, body in [("as generated", obj), *corruptions(obj, random.Random(name))]:
+                code, response = server.request("POST", f"{path}?dryRun=All&fieldValidation=Strict", body)
+                our_error = response["message"] if code == 400 and "cannot be handled as" in response["message"] else None
                 try:
-                    other = None
+                    their_error = None
                     kubernetes_validate.validate(body, VERSION, strict=True)
                 except ValidationError as error:
-                    other = error.message
+                    their_error = error.message
                 objects += 1
-                if bool(own) != bool(other) or own and body is whole:
+                if bool(our_error) != bool(their_error) or our_error and body is obj:
                     differences += 1
-                    print(f"{name} from {origin}, {how}\n  ours:   {code} {own}\n  theirs: {other}")
+                    print(f"{name} from {origin}, {variant_name}\n  ours:   {code} {our_error}\n  theirs: {their_error}")
     print(f"{kinds} kinds, {objects} objects, {differences} differences")
     return kinds and not differences
 

@@ -1,4 +1,4 @@
-"""The two servers that are compared: a cluster by its kubeconfig, and a kube-apiserver with an etcd of its own."""
+"""Clients for the two servers under comparison: a Trireme cluster, and a kube-apiserver with its own etcd."""
 
 import base64
 import contextlib
@@ -14,42 +14,42 @@ import urllib.parse
 
 import yaml
 
-# kube-apiserver takes seconds to start, and a loaded machine many times that.
-PATIENCE_SECONDS = 300
-# In the place of a code.
-NO_ANSWER = 999
+# kube-apiserver takes several seconds to start, and much longer on a loaded machine.
+TIMEOUT_SECONDS = 300
+# Placeholder status code for a connection error.
+NO_RESPONSE = 999
 
 
-def until(what, look):
-    """What `look` answers once that is true."""
-    end = time.monotonic() + PATIENCE_SECONDS
+def until(description, check):
+    """Polls `check` until it returns a truthy value, and returns that value."""
+    end = time.monotonic() + TIMEOUT_SECONDS
     while time.monotonic() < end:
         with contextlib.suppress(OSError):
-            if found := look():
+            if found := check():
                 return found
         time.sleep(0.1)
-    raise TimeoutError(what)
+    raise TimeoutError(description)
 
 
 class Server:
     def __init__(self, address, context, headers):
-        self.connection = http.client.HTTPSConnection(address, context=context, timeout=PATIENCE_SECONDS)
+        self.connection = http.client.HTTPSConnection(address, context=context, timeout=TIMEOUT_SECONDS)
         self.headers = headers
 
-    def ask(self, method, path, body=None, media="application/json"):
-        """The code of the answer, and its content."""
+    def request(self, method, path, body=None, media="application/json"):
+        """Returns the status code and body of the response."""
         text = None if body is None else json.dumps(body, separators=(",", ":")).encode()
         try:
             self.connection.request(method, path, text, {"Content-Type": media, **self.headers})
-            answer = self.connection.getresponse()
-            content = answer.read()
+            response = self.connection.getresponse()
+            content = response.read()
         except ConnectionError as error:
             self.connection.close()
-            return NO_ANSWER, {"message": repr(error)}
-        return answer.status, json.loads(content) if content.startswith(b"{") else {"message": content.decode()}
+            return NO_RESPONSE, {"message": repr(error)}
+        return response.status, json.loads(content) if content.startswith(b"{") else {"message": content.decode()}
 
-    def must(self, method, path, body=None, media="application/json"):
-        code, content = self.ask(method, path, body, media)
+    def request_ok(self, method, path, body=None, media="application/json"):
+        code, content = self.request(method, path, body, media)
         assert code < 300, f"{self.connection.host}: {method} {path}: {content}"
         return content
 
@@ -94,9 +94,9 @@ def theirs(programs, scratch):
     }
     with contextlib.ExitStack() as stack:
         started = []
-        for name, words in commands.items():
+        for name, args in commands.items():
             log = stack.enter_context(open(f"{scratch}/{name}.log", "w"))
-            started.append(subprocess.Popen([os.path.join(programs, name), *words.split()], stdout=log, stderr=log))
+            started.append(subprocess.Popen([os.path.join(programs, name), *args.split()], stdout=log, stderr=log))
             stack.callback(started[-1].wait)
             stack.callback(started[-1].kill)
 
@@ -105,6 +105,6 @@ def theirs(programs, scratch):
                 assert process.poll() is None, open(f"{scratch}/{name}.log").read()[-2000:]
             context = ssl.create_default_context(cafile=f"{scratch}/apiserver.crt")
             server = Server(f"127.0.0.1:{port}", context, {"Authorization": f"Bearer {token}"})
-            return server if server.ask("GET", "/readyz")[0] == 200 else None
+            return server if server.request("GET", "/readyz")[0] == 200 else None
 
         yield until("kube-apiserver is ready", ready)

@@ -1,4 +1,4 @@
-# One route at two Gateways: the ingress gateway serves the first, the second gets a proxy of its own.
+# One route attached to two Gateways. The ingress gateway serves the first; the second gets a dedicated proxy.
 apiVersion: gateway.networking.k8s.io/v1
 kind: Gateway
 metadata: {name: shared}

@@ -1,4 +1,4 @@
-# The slides' Gateway, and a VirtualService that leads from it to service-a.
+# The Gateway from the workshop slides, and a VirtualService that routes from it to service-a.
 apiVersion: networking.istio.io/v1alpha3
 kind: Gateway
 metadata:

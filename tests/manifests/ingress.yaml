@@ -1,4 +1,4 @@
-# The slide's Ingress, in the version that it has there.
+# The Ingress from the workshop slides, in the API version used there.
 apiVersion: networking.k8s.io/v1beta1
 kind: Ingress
 metadata:

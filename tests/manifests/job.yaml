@@ -1,4 +1,4 @@
-# Ends by itself, with a proxy beside it that does not.
+# A Job whose main container exits while its sidecar proxy keeps running.
 apiVersion: v1
 kind: Pod
 metadata: {name: batch, labels: {app: batch}}

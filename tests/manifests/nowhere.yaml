@@ -1,4 +1,4 @@
-# Leads to a subset that no DestinationRule names, and to a host that is not there.
+# Routes to a subset that no DestinationRule defines, and to a host that does not exist.
 apiVersion: networking.istio.io/v1
 kind: VirtualService
 metadata:

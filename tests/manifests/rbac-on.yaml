@@ -1,4 +1,4 @@
-# Second step: only who has a role may call it.
+# Security exercise, step 2: enable RBAC, so that only callers with a role are allowed.
 apiVersion: rbac.istio.io/v1alpha1
 kind: ClusterRbacConfig
 metadata: {name: default}

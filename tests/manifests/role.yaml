@@ -1,4 +1,4 @@
-# Third step: everybody has one whose token says foo: bar.
+# Security exercise, step 3: grant a role to every caller whose token has the claim foo: bar.
 apiVersion: rbac.istio.io/v1alpha1
 kind: ServiceRole
 metadata: {name: role}

@@ -1,4 +1,4 @@
-# The slides' ServiceEntry (they name api.themoviedb.org), over HTTP to a server that the test runs.
+# The ServiceEntry from the workshop slides, changed from api.themoviedb.org to an HTTP server that the test runs.
 apiVersion: networking.istio.io/v1alpha3
 kind: ServiceEntry
 metadata:

@@ -1,5 +1,5 @@
-# Two services: service-a calls service-b, which runs in three versions. The labels env and owner are the
-# slides' second way of telling subsets apart.
+# Two services: service-a calls service-b, which runs in three versions. The workshop slides use the env and owner
+# labels as a second way to define subsets.
 apiVersion: v1
 kind: Service
 metadata: {name: service-a, labels: {app: service-a}}

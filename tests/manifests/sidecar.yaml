@@ -1,4 +1,4 @@
-# What is in scope in this namespace: its own services, and nothing of the namespace prod-apis.
+# Limits the sidecars in this namespace to its own services, which excludes the prod-apis namespace.
 apiVersion: networking.istio.io/v1alpha3
 kind: Sidecar
 metadata:

@@ -1,4 +1,4 @@
-# Only who shows who he is speaks with service-b.
+# Requires mTLS for connections to service-b.
 apiVersion: security.istio.io/v1
 kind: PeerAuthentication
 metadata: {name: service-b}

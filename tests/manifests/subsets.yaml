@@ -1,4 +1,4 @@
-# Subsets by other labels than the version, and a third version for some users only.
+# Subsets selected by labels other than version, and a third version for some users only.
 apiVersion: networking.istio.io/v1alpha3
 kind: DestinationRule
 metadata:

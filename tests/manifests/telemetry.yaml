@@ -1,4 +1,4 @@
-# service-a's counts of requests get a label and lose one; only what fails is logged.
+# Adds one label to service-a's request counter and removes another. Logs only failed requests.
 apiVersion: telemetry.istio.io/v1
 kind: Telemetry
 metadata: {name: service-a}

@@ -1,4 +1,5 @@
-# Today's kinds: an issuer whose keys are discovered, three whose keys are not to be had, and a judge for one path.
+# Current Istio security kinds: one issuer with OIDC discovery, three issuers whose JWKS is unavailable, and an
+# external authorizer for one path.
 apiVersion: security.istio.io/v1
 kind: RequestAuthentication
 metadata: {name: users}

@@ -1,4 +1,4 @@
-# The security exercise, first step: service-a wants a token. The issuer is the test's machine outside.
+# Security exercise, step 1: service-a requires a JWT. The issuer runs on the test's external host.
 apiVersion: authentication.istio.io/v1alpha1
 kind: Policy
 metadata: {name: user-jwt}

@@ -1,4 +1,4 @@
-// Keeps a ConfigMap over gRPC. docs/reference/grpc.md says how to run it.
+// Manages a ConfigMap over gRPC. See docs/reference/grpc.md for how to run it.
 package main
 
 import (
@@ -18,7 +18,7 @@ import (
 	"trireme/v1"
 )
 
-// What `kubectl config view` prints; byte slices are Base64 in JSON.
+// config is the JSON output of `kubectl config view`. Byte slices are Base64-encoded.
 type config struct {
 	Clusters []struct {
 		Cluster struct {
@@ -59,7 +59,7 @@ func connect(path string) *grpc.ClientConn {
 	return connection
 }
 
-// One field of a JSON document, as JSON.
+// Returns one field of a JSON document, encoded as JSON.
 func field(document []byte, path ...string) string {
 	for _, name := range path {
 		var fields map[string]json.RawMessage
@@ -90,7 +90,7 @@ func main() {
 	if _, err := resources.Create(ctx, create, grpc.Trailer(&trailer)); err == nil {
 		log.Fatal("it was made twice")
 	}
-	// Refusals are Kubernetes' own.
+	// Errors carry a Kubernetes Status object.
 	var status struct{ Reason, Message string }
 	must(json.Unmarshal([]byte(trailer.Get("trireme-status-bin")[0]), &status))
 	fmt.Printf("refused: %s: %s\n", status.Reason, status.Message)

@@ -1,4 +1,4 @@
-"""Keeps a ConfigMap over gRPC. docs/reference/grpc.md says how to run it."""
+"""Manages a ConfigMap over gRPC. See docs/reference/grpc.md for how to run it."""
 
 import base64
 import json
@@ -6,7 +6,7 @@ import sys
 
 import grpc
 
-# Made from the file while this starts, with the package grpcio-tools.
+# Generates the stubs from the .proto file at startup. Requires grpcio-tools.
 messages, services = grpc.protos_and_services("trireme/v1/resources.proto")
 
 CONFIG_MAPS = messages.Resource(version="v1", resource="configmaps")
@@ -51,7 +51,7 @@ def main():
         resources.Create(messages.CreateRequest(**place, object=encoded(COLOURS)))
         sys.exit("it was made twice")
     except grpc.RpcError as error:
-        # Refusals are Kubernetes' own.
+        # Errors carry a Kubernetes Status object.
         status = json.loads(dict(error.trailing_metadata())["trireme-status-bin"])
         print(f"refused: {status['reason']}: {status['message']}")
 

@@ -1,8 +1,8 @@
 """A gRPC server and a proxyless gRPC client, without generated code.
 
-serve PORT NAME: answers every call with NAME.
-call TARGET COUNT [KEY=VALUE ...]: calls that often with this metadata, and prints who answered how
-often, as JSON.
+serve PORT NAME: responds to every call with NAME.
+call TARGET COUNT [KEY=VALUE ...]: makes COUNT calls with this metadata, and prints the number of
+responses from each server as JSON.
 """
 
 import collections
@@ -28,13 +28,13 @@ def serve(port, name):
 
 def call(target, count, pairs):
     metadata = [tuple(pair.split("=", 1)) for pair in pairs]
-    answers = collections.Counter()
+    responses = collections.Counter()
     with grpc.insecure_channel(target) as channel:
         who = channel.unary_unary(METHOD)
         for _ in range(count):
-            answer = who(b"", metadata=metadata, timeout=20, wait_for_ready=True)
-            answers[answer.decode()] += 1
-    print(json.dumps(answers), flush=True)
+            response = who(b"", metadata=metadata, timeout=20, wait_for_ready=True)
+            responses[response.decode()] += 1
+    print(json.dumps(responses), flush=True)
 
 
 if sys.argv[1] == "serve":

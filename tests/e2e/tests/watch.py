@@ -1,5 +1,6 @@
-"""Watches ConfigMaps of one namespace and prints each name once it is added, resuming by
-resourceVersion whenever the connection breaks, as any client would. Ends with its standard output."""
+"""Watches the ConfigMaps of one namespace and prints the name of each added one. Resumes from the last resourceVersion
+after a disconnect, as any client would. Exits when stdout is closed.
+"""
 import sys
 import time
 
@@ -29,5 +30,5 @@ while True:
             sys.exit(1)
         time.sleep(0.1)
     except Exception:
-        # A broken connection: resume where we were.
+        # The connection failed. Resume from the last resourceVersion.
         time.sleep(0.1)

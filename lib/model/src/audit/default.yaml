@@ -1,22 +1,22 @@
-# What is in the audit log where no policy is given: who did what, and never what was in it.
+# Default audit policy: logs request metadata, never request or response bodies.
 apiVersion: audit.k8s.io/v1
 kind: Policy
 omitStages: [RequestReceived]
 rules:
-  # Whoever sees Secrets is noted, nodes too.
+  # Log all access to Secrets, including by nodes.
   - level: Metadata
     resources:
       - {group: "", resources: [secrets, serviceaccounts/token]}
-  # What clients and probes ask before anything else.
+  # Discovery requests and health probes.
   - level: None
     nonResourceURLs: ["/api", "/api/*", "/apis", "/apis/*", "/openapi/*", "/healthz*", "/livez*", "/readyz*", "/version", "/metrics", "/trireme.v1.Cluster/Status", "/trireme.v1.Cluster/Authority"]
-  # Signs of life, and what is told of others' deeds.
+  # Heartbeats and events.
   - level: None
     resources:
       - {group: coordination.k8s.io, resources: [leases]}
       - {group: "", resources: [events]}
       - {group: events.k8s.io, resources: [events]}
-  # Nodes follow their pods, and say how they are.
+  # Nodes watching their pods and reporting status.
   - level: None
     userGroups: ["system:nodes"]
     verbs: [get, list, watch]

@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
-"""Writes zeros.txt: the fields of each type for which Kubernetes makes no difference between empty and missing.
+"""Generates zeros.txt: for each type, the fields for which Kubernetes treats the zero value as unset.
 
-Only Go's declarations say which they are. Run it again when the level of Kubernetes moves, with the folder that has the
-modules api, apimachinery, apiextensions-apiserver and kube-aggregator:
+Only the Go declarations contain this information. Rerun this script when the Kubernetes version changes. Pass the
+directory that contains the modules api, apimachinery, apiextensions-apiserver and kube-aggregator:
 
     python3 lib/model/src/defaults/zeros.py k8s.io > lib/model/src/defaults/zeros.txt
 """

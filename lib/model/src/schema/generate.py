@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
-"""Writes types.txt: every type the table of kinds reaches, with JSON names, protobuf field numbers and merge rules.
+"""Generates types.txt: every type reachable from a served kind, with JSON names, protobuf field numbers and merge rules.
 
 Field numbers come from the .proto files of the Go modules k8s.io/api and k8s.io/apimachinery, JSON names and the types of
-lists from crate k8s-openapi. Run it again when the level of Kubernetes moves, and read the diff:
+lists from the k8s-openapi crate. Rerun this script when the Kubernetes version changes, and review the diff:
 
     python3 lib/model/src/schema/generate.py ~/go/pkg/mod/k8s.io/{api,apimachinery}@v0.36.3 \
         ~/.cargo/registry/src/*/k8s-openapi-0.29.0/src/v1_36 > lib/model/src/schema/types.txt
@@ -19,15 +19,15 @@ CORE = "io.k8s.api.core.v1."
 GROUPS = "io.k8s.api.scheduling.v1alpha2."
 ADMISSION = "io.k8s.api.admissionregistration.v1."
 KINDS = pathlib.Path(__file__).resolve().parent.parent / "kinds"
-# Kinds of others, whose types are written by hand.
-BY_HAND = ("apiextensions", "apiregistration", "coscheduling", "custom", "istio", "metallb", "metrics")
+# Kinds from other projects, whose type tables are written by hand.
+HANDWRITTEN = ("apiextensions", "apiregistration", "coscheduling", "custom", "istio", "metallb", "metrics")
 
 
 def served():
-    """The types of the built-in kinds, as the rows in their files name them."""
+    """Yields the type names of the built-in kinds, parsed from their Rust declarations."""
     for path in sorted(KINDS.rglob("*.rs")):
         row = re.search(r"\b(core|grouped|review)\(\s*(.*?)&\w+,?\s*\)", path.read_text(), re.S)
-        if path.parent == KINDS or path.parent.name in BY_HAND or not row:
+        if path.parent == KINDS or path.parent.name in HANDWRITTEN or not row:
             continue
         arguments = [argument.strip() for argument in row.group(2).split(",")]
         if row.group(1) == "core":
@@ -39,7 +39,7 @@ def served():
         yield package.strip('"') + "." + arguments[2].strip('"')
 
 
-# Beside the kinds: what subresources and options are made of.
+# The served kinds, plus the types of subresources and request options.
 ROOTS = (
     list(served())
     + [
@@ -50,7 +50,7 @@ ROOTS = (
     + [META + kind for kind in "ListMeta Status DeleteOptions CreateOptions UpdateOptions PatchOptions".split()]
 )
 
-# Messages that JSON does not show as objects.
+# Messages with a special JSON representation.
 SPECIAL = {
     "io.k8s.apimachinery.pkg.api.resource.Quantity": "quantity",
     "io.k8s.apimachinery.pkg.util.intstr.IntOrString": "int-or-string",
@@ -63,7 +63,7 @@ SPECIAL = {
     "io.k8s.api.certificates.v1.ExtraValue": "strings",
 }
 
-# Strategic merge, as the patchStrategy and patchMergeKey tags of Kubernetes' types say.
+# Strategic merge patch rules, from the patchStrategy and patchMergeKey tags of the Kubernetes types.
 CONTAINER = {
     "ports": "merge:containerPort", "env": "merge:name", "volumeMounts": "merge:mountPath",
     "volumeDevices": "merge:devicePath",
@@ -119,7 +119,7 @@ PATCH = {
     },
 }
 
-# Structs that server-side apply owns as a whole.
+# Structs that are atomic for server-side apply.
 ATOMIC = {CORE + name for name in (
     "ConfigMapKeySelector SecretKeySelector FileKeySelector LocalObjectReference ObjectReference NodeSelector "
     "NodeSelectorTerm ObjectFieldSelector ResourceFieldSelector TypedLocalObjectReference EndpointAddress "
@@ -134,13 +134,13 @@ ATOMIC = {CORE + name for name in (
     "io.k8s.api.rbac.v1.RoleRef", "io.k8s.api.rbac.v1.Subject", "io.k8s.api.networking.v1.ServiceBackendPort",
 }
 
-# Go embeds these; JSON shows their fields where protobuf has a message.
+# Embedded Go structs: JSON inlines their fields, while protobuf has a nested message.
 INLINED = {
     "VolumeSource", "PersistentVolumeSource", "EphemeralContainerCommon", "ProbeHandler", "LocalObjectReference",
     "IngressRuleValue", "Rule", "RuleWithOperations", "DeviceConfiguration",
 }
 
-# Keys that have a default are left out by k8s-openapi's merge.
+# List map keys. k8s-openapi's merge code omits keys that have a default.
 EXTRA_KEYS = {
     (CORE + "PodSpec", "topologySpreadConstraints"): ["topologyKey", "whenUnsatisfiable"],
     (CORE + "ServiceSpec", "ports"): ["port", "protocol"],
@@ -148,7 +148,7 @@ EXTRA_KEYS = {
     (CORE + "EphemeralContainerCommon", "ports"): ["containerPort", "protocol"],
 }
 
-# k8s-openapi takes for apply's list what only strategic merge has keys of.
+# Lists that k8s-openapi treats as list maps, although only strategic merge patch has keys for them.
 ATOMIC_LISTS = {(CORE + "PodStatus", "hostIPs"), ("io.k8s.api.apps.v1.StatefulSetSpec", "volumeClaimTemplates")}
 
 
@@ -171,15 +171,15 @@ for path in sorted(openapi_root.rglob("*.rs")):
     for kind, field in re.findall(r"merge_strategies::(\w+::\w+)\(\s*&mut self\.([\w#]+)", text):
         rules[squash(field).rstrip("_")] = kind.replace("::", "-")
     for field, keys in re.findall(r"list::map\(\s*&mut self\.([\w#]+),\s*other\.[\w#]+,\s*&\[([^\]]*)\]", text):
-        # Keys further inside are none to Kubernetes: that list is replaced as a whole.
-        if own := re.findall(r"lhs\.(\w+) ==", keys):
-            rules[squash(field)] = "list-map:" + ",".join(own)
+        # Kubernetes does not support nested keys, so such a list is replaced atomically.
+        if direct_keys := re.findall(r"lhs\.(\w+) ==", keys):
+            rules[squash(field)] = "list-map:" + ",".join(direct_keys)
     merges[definition] = rules
 
-everywhere = {}
+json_names_by_key = {}
 for names in properties.values():
     for key, name in names.items():
-        everywhere.setdefault(key, set()).add(name)
+        json_names_by_key.setdefault(key, set()).add(name)
 
 # From the .proto files: definition -> [(number, field, container, type)].
 SCALARS = {"string", "bool", "int32", "int64", "double", "bytes"}
@@ -202,7 +202,7 @@ def json_name(definition, field, parent):
             return names[key]
     if definition in properties:
         return None
-    names = everywhere.get(key, set())
+    names = json_names_by_key.get(key, set())
     if len(names) == 1:
         return next(iter(names))
     return field

@@ -1,5 +1,5 @@
-# For containers that ask for no other. What they may do is decided by their namespaces and capabilities;
-# this closes the ways past those.
+# Default profile for containers. Namespaces and capabilities provide the main isolation; this profile blocks ways
+# to bypass them.
 abi <abi/3.0>,
 
 profile trireme-default flags=(attach_disconnected,mediate_deleted) {
@@ -10,13 +10,13 @@ profile trireme-default flags=(attach_disconnected,mediate_deleted) {
   umount,
   deny mount,
 
-  # The node ends containers; they reach only their like.
+  # The node may signal containers. Containers may reach only processes with this profile.
   signal receive,
   signal send peer=trireme-default,
   ptrace (readby, tracedby),
   ptrace (read, trace) peer=trireme-default,
 
-  # The kernel's memory, and settings of the whole machine.
+  # Kernel memory and host-wide settings.
   deny /proc/{kcore,kmem,mem,sysrq-trigger} rwlk,
   deny /proc/* w,
   deny /proc/{acpi,bus,driver,fs,irq,scsi}/** w,

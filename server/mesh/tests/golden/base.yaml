@@ -1,4 +1,4 @@
-# The workshop's services: a client, service-b in three versions, Bookinfo, and a server-first database.
+# Services shared by the golden tests: a client, three versions of service-b, Bookinfo, and a server-first database.
 apiVersion: v1
 kind: Service
 metadata: {name: service-b}

@@ -1,4 +1,4 @@
-# Three pods with sidecars, one without, the ingress gateway, and an authority that nobody looks into.
+# Three pods with sidecars, one without, the ingress gateway, and a placeholder CA that is never parsed.
 kind: Namespace
 metadata: {name: default}
 spec: {}

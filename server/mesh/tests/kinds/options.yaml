@@ -1,4 +1,4 @@
-# Every option with another value than its default; then objects by which each shows.
+# Sets every mesh option to a non-default value, followed by objects that make the effect of each option observable.
 rootNamespace: default
 trustDomain: example.test
 enableAutoMtls: false

@@ -8,7 +8,7 @@ data:
   index.html: |
     {{ .Values.greeting }} from {{ .Release.Name }}
 ---
-{{- /* Made once, and kept by every upgrade. */}}
+{{- /* Generated on install and preserved across upgrades. */}}
 {{- $secret := lookup "v1" "Secret" .Release.Namespace (include "shop.name" .) }}
 apiVersion: v1
 kind: Secret

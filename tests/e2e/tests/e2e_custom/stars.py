@@ -1,6 +1,6 @@
-"""A small API server for one kind, as they stand behind APIServices: it believes whom the cluster's front proxy names.
+"""A minimal aggregated API server for one kind. It trusts the user name that the cluster's front proxy sends.
 
-Arguments: its certificate with its key, and the authority that clients have to have their certificates from.
+Arguments: a file with the serving certificate and key, and the CA for client certificates.
 """
 
 import json
@@ -52,7 +52,7 @@ stars = {}
 class Handler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
 
-    def answer(self, code, value):
+    def respond(self, code, value):
         body = json.dumps(value).encode()
         self.send_response(code)
         self.send_header("Content-Type", "application/json")
@@ -62,10 +62,10 @@ class Handler(BaseHTTPRequestHandler):
 
     def status(self, code, reason):
         state = "Success" if code < 300 else "Failure"
-        self.answer(code, {"kind": "Status", "apiVersion": "v1", "status": state, "reason": reason, "code": code})
+        self.respond(code, {"kind": "Status", "apiVersion": "v1", "status": state, "reason": reason, "code": code})
 
     def user(self):
-        """Nobody, where somebody else than the front proxy speaks."""
+        """Returns the user name, or None if the client is not the front proxy."""
         names = [value for part in self.connection.getpeercert()["subject"] for key, value in part if key == "commonName"]
         return self.headers.get("X-Remote-User") if names == ["front-proxy-client"] else None
 
@@ -76,7 +76,7 @@ class Handler(BaseHTTPRequestHandler):
         if not self.user():
             return self.status(401, "Unauthorized")
         if path in PAGES:
-            return self.answer(200, PAGES[path])
+            return self.respond(200, PAGES[path])
         collection, _, name = path.partition("/stars")
         name = name.strip("/")
         if not collection.startswith(ROOT):
@@ -85,16 +85,16 @@ class Handler(BaseHTTPRequestHandler):
             star = json.loads(body)
             star["metadata"]["annotations"] = {"seen-by": self.user()}
             stars[star["metadata"]["name"]] = star
-            return self.answer(201, star)
+            return self.respond(201, star)
         if not name:
             kind = {"kind": "StarList", "apiVersion": f"{GROUP}/{VERSION}", "metadata": {"resourceVersion": "1"}}
-            return self.answer(200, {**kind, "items": list(stars.values())})
+            return self.respond(200, {**kind, "items": list(stars.values())})
         if name not in stars:
             return self.status(404, "NotFound")
         if self.command == "DELETE":
             del stars[name]
             return self.status(200, "")
-        return self.answer(200, stars[name])
+        return self.respond(200, stars[name])
 
     do_GET = do_POST = do_DELETE = serve
 
@@ -104,6 +104,6 @@ context.load_cert_chain(sys.argv[1])
 context.load_verify_locations(sys.argv[2])
 context.verify_mode = ssl.CERT_REQUIRED
 server = ThreadingHTTPServer(("0.0.0.0", 8443), Handler)
-# Hands are shaken by the thread of each connection, so that nobody waits for a silent one.
+# Do the TLS handshake in each connection's thread, so that an idle client does not block the others.
 server.socket = context.wrap_socket(server.socket, server_side=True, do_handshake_on_connect=False)
 server.serve_forever()

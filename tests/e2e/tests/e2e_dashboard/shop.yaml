@@ -1,5 +1,5 @@
-# A visitor calls web, which calls catalog in two versions, and checkout, which calls payments in another namespace; one of
-# payments' hosts fails. No node has room for reports.
+# visitor calls web and checkout. web calls two versions of catalog. checkout calls payments in another namespace,
+# and one payments endpoint fails. No node has enough free capacity for reports.
 apiVersion: v1
 kind: Namespace
 metadata: {name: shop, labels: {istio-injection: enabled}}

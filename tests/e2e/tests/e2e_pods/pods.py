@@ -1,4 +1,4 @@
-"""Creates, watches and deletes a pod with the Kubernetes Python client; prints what it saw."""
+"""Creates, watches and deletes a pod with the Kubernetes Python client, and prints each step."""
 from kubernetes import client, config, stream, watch
 
 config.load_kube_config()
@@ -6,7 +6,7 @@ api = client.CoreV1Api()
 
 
 def over_websockets():
-    # Another client: streaming changes the one that it is given.
+    # Use a separate client, because streaming modifies the client that it is given.
     other = client.CoreV1Api()
     forward = stream.portforward(other.connect_get_namespaced_pod_portforward, "snake", "default", ports="8080")
     socket = forward.socket(8080)

@@ -1,11 +1,12 @@
 #!/usr/bin/env bash
-# Makes a guest's `disk` and `initramfs` in OUT, of what scripts/kernel.sh has fetched into HOME and of the PROGRAMs.
+# Builds the guest's `disk` and `initramfs` in OUT from the PROGRAMs and the files that scripts/kernel.sh downloaded
+# into HOME.
 # Usage: disk.sh HOME OUT PROGRAM...
 set -euo pipefail
 here=$(dirname "$(realpath "$0")")
 home=$1 out=$2; shift 2
 
-# The first file system: just enough to find the disk.
+# The initramfs contains just enough to mount the disk.
 mkdir -p "$out"/first/{bin,dev,disk}
 cp /bin/busybox "$out/first/bin/"
 for module in virtio_ring virtio virtio_pci_modern_dev virtio_pci_legacy_dev virtio_pci virtio_blk; do
