@@ -26,7 +26,7 @@ export function quorum(servers) {
   if (spare < 0) return ['bad', 'No quorum'];
   if (!servers.some((it) => it.role === 'leader')) return ['bad', 'No leader'];
   const tone = healthy.length < voters.length ? 'wait' : 'good';
-  return [tone, spare ? `Can tolerate ${count(spare, 'server failure')}` : 'Cannot tolerate a server failure'];
+  return [tone, spare ? `Tolerates ${count(spare, 'server failure')}` : 'No failure tolerance'];
 }
 
 function server(it, newest) {

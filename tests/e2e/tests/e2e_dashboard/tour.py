@@ -35,7 +35,7 @@ def shell(page):
 
 def overview_links_to_scheduling_failure(page):
     page.open(LINK)
-    page.wait_for(".tile", "Servers3 / 3.*Can tolerate 1 server failure")
+    page.wait_for(".tile", "Servers3 / 3.*Tolerates 1 server failure")
     page.wait_for(".tile", "Nodes2 / 2")
     page.wait_for(".tile", r"/s[1-9]\d*% errors")
     page.wait_for(".row", "FailedScheduling")
@@ -190,7 +190,7 @@ def survives_server_failure(page, direct):
     os.kill(next(it["process"]["pid"] for it in SERVERS if it["name"] == victim), signal.SIGKILL)
     direct.click(".outage a", f"Go to {other}")
     direct.wait_for(".card", f"{victim}unreachable")
-    direct.wait_for(".notice", "Cannot tolerate a server failure")
+    direct.wait_for(".notice", "No failure tolerance")
     kubectl("-n shop create service clusterip later --tcp 80", ADDRESSES[other])
     page.wait_for(".row", "later")
     page.wait_for(".row", "catalog")
