@@ -3,7 +3,7 @@
 import { h } from './dom.js';
 import { badge, card, facts, heading, loaded, notice } from './components.js';
 import { poll, dashboardApi } from './watch.js';
-import { count } from './text.js';
+import { count } from './format.js';
 
 let lastKnown = [];
 
