@@ -113,7 +113,7 @@ pub fn bound_once(world: &World) -> Result<(), Violation> {
     match world.binds.iter().find(|(_, count)| **count > 1) {
         Some((uid, count)) => Err(Violation::BoundRepeatedly {
             uid: uid.clone(),
-            count: u32::from(*count),
+            count: *count,
         }),
         None => Ok(()),
     }
